@@ -70,6 +70,7 @@ def charging(setup, api, *flags):
     component = setup.build("python/charges.py")
     with setup.serve() as broker:
         grants = ["--allow-http", api.address, "--allow-private", "--config", f"url=http://{api.address}/charges"]
+        grants += ["--http-repeat", f"{api.address}=header:Idempotency-Key,24h"]
         broker.deploy(component, *grants, "--http-concurrency", CONCURRENCY, *flags)
         yield broker
 

@@ -51,6 +51,7 @@ impl Commits {
             crc: batch.crc(),
             rewritten: false,
             awaits_routing: false,
+            has_lineage: false,
             watermark: None,
             compression: batch.compression(),
             hops: 0,

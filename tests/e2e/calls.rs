@@ -1,7 +1,10 @@
 //! A module's HTTP calls, on a real broker. `tests/guests/payer` makes them.
 
+mod keys;
 mod nginx;
 mod payments;
+mod provider;
+mod repeats;
 
 use std::time::Duration;
 
@@ -15,6 +18,11 @@ use crate::PROGRAM;
 
 /// Deploys a version of the payer as `payer`, on the topic `payments`, with a receiver at this address.
 async fn deploy(broker: &Connector, address: impl std::fmt::Display, flags: &str) {
+    let flags = format!("--http-repeat {address}=header:Idempotency-Key,24h {flags}");
+    deploy_without_rule(broker, address, &flags).await;
+}
+
+async fn deploy_without_rule(broker: &Connector, address: impl std::fmt::Display, flags: &str) {
     let flags = format!(
         "--on payments --out results --allow-private --allow-http {address} --config url=http://{address} {flags}"
     );

@@ -414,7 +414,7 @@ async fn no_request_of_a_module_is_sent_while_the_withdrawals_of_a_repair_are_lo
     let receiver = Receiver::start(|_, _| Reply::status(404)).await;
     let component = guest("stream").await;
     let broker = Broker::start(PROGRAM).await;
-    let flags = format!("--on in --out out --allow-private --allow-http {}", receiver.address);
+    let flags = format!("--on in --out out {}", receiver.grants());
     broker.deploy("m", World::Consumer, &component, &flags).await;
     let script = format!("old http {}; new http {}", receiver.url("/old"), receiver.url("/new"));
     let produce = ["produce", "in", script.as_str(), "--key", "ada"];

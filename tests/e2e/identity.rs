@@ -65,10 +65,7 @@ pub(super) async fn sender(world: World, receiver: &Receiver) -> Broker {
             .await
             .ok();
     } else {
-        let flags = format!(
-            "--on in --allow-http {} --allow-private --secret token=env:API_KEY",
-            receiver.address
-        );
+        let flags = format!("--on in {} --secret token=env:API_KEY", receiver.grants());
         broker.deploy("m", world, &guest("stateful").await, &flags).await;
     }
     broker

@@ -57,7 +57,7 @@ async fn the_exposed_metrics_are_those_of_the_catalog() {
     broker.deploy("s", World::Consumer, &guest("stream").await, flags).await;
     let receiver = Receiver::start(|_, _| Reply::status(500)).await;
     let flags = format!(
-        "--on payments --out results --allow-private --allow-http {0} --config url=http://{0} --http-max-attempts 1",
+        "--on payments --out results --allow-private --allow-http {0} --http-repeat {0}=harmless --config url=http://{0} --http-max-attempts 1",
         receiver.address
     );
     broker.deploy("payer", World::Consumer, &guest("payer").await, &flags).await;

@@ -163,7 +163,7 @@ async fn consumer(receiver: &Receiver) -> Broker {
     broker.create_topic("in", 1).await;
     let host = receiver.address;
     let flags = format!(
-        "--on in --out out --max-attempts 1 --allow-private --allow-http {host} --secret token=env:SHOP_TOKEN"
+        "--on in --out out --max-attempts 1 --allow-private --allow-http {host} --http-repeat {host}=header:Idempotency-Key,24h --secret token=env:SHOP_TOKEN"
     );
     broker.deploy("c", World::Consumer, &guest("stateful").await, &flags).await;
     broker

@@ -93,7 +93,8 @@ async fn each_order_is_paid_or_canceled_despite_service_failures() {
     let url = format!("url=http://127.0.0.1:{port}/charge");
     let host = format!("127.0.0.1:{port}");
     let pay = ["module", "deploy", "pay", &project, "--config", &url, "--allow-http", &host];
-    broker.logmill(&pay).await.ok();
+    let rule = format!("{host}=header:Idempotency-Key,24h");
+    broker.logmill(&[&pay[..], &["--http-repeat", &rule]].concat()).await.ok();
     let orders = format!("{project}/orders.ndjson");
     broker.logmill(&["produce", "orders", "--file", &orders, "--key-from", "/order"]).await.ok();
     let events = until("each order is complete", async || {

@@ -376,7 +376,7 @@ async fn add_outgoing_http(broker: &Broker, store: Store) -> (String, String) {
         .await;
 
     let flags = format!(
-        "--on calls --out replies --idempotency key --allow-private --allow-http {address} --secret token=env:GOLDEN_SECRET"
+        "--on calls --out replies --idempotency key --allow-private --allow-http {address} --http-repeat {address}=header:Idempotency-Key,24h --secret token=env:GOLDEN_SECRET"
     );
     broker.deploy("caller", World::Consumer, &guest("stateful").await, &flags).await;
     produce(broker, "calls", "without a response", &[&format!("0 http {url}")]).await;

@@ -123,6 +123,15 @@ impl Receiver {
         self.serving.shutdown().await;
     }
 
+    /// The flags with which a module may send it any request, and repeat unsafe calls for a day.
+    #[must_use]
+    pub fn grants(&self) -> String {
+        format!(
+            "--allow-private --allow-http {0} --http-repeat {0}=header:Idempotency-Key,24h",
+            self.address
+        )
+    }
+
     /// Its URL with this path.
     #[must_use]
     pub fn url(&self, path: &str) -> String {

@@ -364,6 +364,7 @@ pub(crate) fn data(base_offset: u64, values: &[Bytes]) -> Data {
         crc: batch.crc(),
         rewritten: false,
         awaits_routing: false,
+        has_lineage: false,
         watermark: None,
         compression: Compression::None,
         hops: 0,

@@ -86,14 +86,15 @@ pub use logmill_model::{
     DeploymentSpec, DiskLevel, DiskUsage, Envelope, EnvironmentName, Epoch, EventTime,
     FailureReason, FilterPolicyScope, Grant, GroupName, Header, HeaderRole, HttpGrants,
     Idempotency, IdempotencyKeys, IdempotencyScope, KafkaChange, KafkaCleanup, KafkaSettings,
-    LabelChange, LaneId, LimitsChange, LogLevel, MisplacedKeys, ModuleDescription, ModuleDigest,
-    ModuleLimits, Offset, OnExpired, OnFull, OnUnprocessed, Order, OutputGrant, Owner, PartitionId,
-    Placement, PlacementRequest, PlainBatch, Pointer, PolicyChange, ProducerName, ProducerStamp,
-    ProjectName, Quotas, Record, RecordBatch, RecordConditions, RecordSelection, RecordSize,
-    RecordSource, ResourceKind, RetentionLimit, Right, Rights, ScheduleId, SealedSecret, Secret,
-    SecretHeader, ShardId, StartPosition, StreamSpec, Timestamp, TokenDescription, TokenName,
-    TopicId, TopicLabels, TopicName, TopicPattern, TopicPolicy, Unrouted, WebhookKey,
-    WebhookScheme, WebhookSettings, World,
+    KeyPlace, LabelChange, LaneId, LimitsChange, Lineage, LogLevel, MisplacedKeys,
+    ModuleDescription, ModuleDigest, ModuleLimits, Offset, OnExpired, OnFull, OnUnprocessed, Order,
+    OutputGrant, Owner, PartitionId, Placement, PlacementRequest, PlainBatch, Pointer,
+    PolicyChange, ProducerName, ProducerStamp, ProjectName, Quotas, Record, RecordBatch,
+    RecordConditions, RecordSelection, RecordSize, RecordSource, RepeatRule, ResourceKind,
+    RetentionLimit, Right, Rights, ScheduleId, SealedSecret, Secret, SecretHeader, ShardId,
+    StartPosition, StreamSpec, Timestamp, TokenDescription, TokenName, TopicId, TopicLabels,
+    TopicName, TopicPattern, TopicPolicy, Unrouted, WebhookKey, WebhookScheme, WebhookSettings,
+    World,
 };
 /// All types of the protocol. The commonly used ones are also at the root of this crate.
 pub use logmill_wire as wire;

@@ -189,6 +189,7 @@ impl OpenLog {
             crc: batch.crc(),
             rewritten: false,
             awaits_routing: false,
+            has_lineage: false,
             watermark: None,
             compression: batch.compression(),
             hops: 0,

@@ -114,7 +114,7 @@ async fn the_console_continues_with_later_stages_and_refetches_their_calls() {
             .await;
     let broker = Broker::start(PROGRAM).await;
     deploy(&broker, "m", "--on in --out mid --max-attempts 1").await;
-    let flags = format!("--on mid --out out --allow-private --allow-http {}", receiver.address);
+    let flags = format!("--on mid --out out {}", receiver.grants());
     deploy(&broker, "second", &flags).await;
     deploy(&broker, "sibling", "--on mid --out other").await;
     let fetch = |age, path| format!("{age} forward k fetch {}", receiver.url(path));
@@ -167,8 +167,7 @@ async fn the_console_admits_late_records() {
 async fn the_console_sends_a_request_that_a_repair_has_withheld_only_with_consent() {
     let receiver = Receiver::start(|_, _| Reply::status(200)).await;
     let broker = Broker::start(PROGRAM).await;
-    deploy(&broker, "m", &format!("--on in --allow-private --allow-http {}", receiver.address))
-        .await;
+    deploy(&broker, "m", &format!("--on in {}", receiver.grants())).await;
     let script =
         format!("old http {}; new http {}", receiver.url("/wrong"), receiver.url("/right"));
     send(&broker, &[&script]).await;

@@ -324,7 +324,7 @@ async fn a_repair_keeps_the_keys_of_a_record_whose_request_may_have_arrived() {
     let status = |path: &str| if path.ends_with("refused") { 400 } else { 200 };
     let receiver = Receiver::start(move |request, _| Reply::status(status(&request.target))).await;
     let broker = Broker::start(PROGRAM).await;
-    let flags = format!("--on in --out out --allow-private --allow-http {}", receiver.address);
+    let flags = format!("--on in --out out {}", receiver.grants());
     deploy(&broker, "stream", &flags).await;
     let [sent, refused, charged] = ["/sent", "/refused", "/charged"].map(|path| receiver.url(path));
     for script in [

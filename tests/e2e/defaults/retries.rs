@@ -216,10 +216,8 @@ async fn failed_calls_do_not_pause_a_module() {
     .await;
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("in", 1).await;
-    let flags = format!(
-        "--on in --out out --max-attempts 1 --http-max-attempts 1 --allow-private --allow-http {}",
-        receiver.address
-    );
+    let flags =
+        format!("--on in --out out --max-attempts 1 --http-max-attempts 1 {}", receiver.grants());
     broker.deploy("m", World::Consumer, &guest("stream").await, &flags).await;
     let script = format!("fetch {}; charge {}", receiver.url("/up"), receiver.url("/down"));
     let lines = format!("{}\n", json!({"key": "k", "value": script})).repeat(25);

@@ -131,7 +131,7 @@ async fn a_repair_that_has_fetched_responses_stays_complete_after_an_erasure() {
     let receiver = Receiver::start(|_, _| Reply::Status(200, "", "7".to_owned())).await;
     let broker = Broker::start(PROGRAM).await;
     let client = broker.client().await;
-    let access = format!("--allow-http {} --allow-private", receiver.address);
+    let access = receiver.grants();
     deploy_script(&broker, "s", &format!("--on in --out out --from earliest {access}")).await;
     deploy_script(&broker, "totals", "--on out --from earliest").await;
     let script = format!("new fetch {}", receiver.url("/rate"));

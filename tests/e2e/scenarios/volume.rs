@@ -135,7 +135,15 @@ fn message(commands: &str, value: Bytes) -> Message {
 
 fn timer(commands: &str) -> Timer {
     let entry = Entry { name: "timer".to_owned(), value: commands.to_owned().into() };
-    Timer { key: "key".into(), entry, domain: TimeDomain::Event, at: NOW, hops: 0, depth: 0 }
+    Timer {
+        key: "key".into(),
+        entry,
+        domain: TimeDomain::Event,
+        at: NOW,
+        hops: 0,
+        depth: 0,
+        lineage: None,
+    }
 }
 
 /// Repeats an attempt, which must be done.

@@ -221,7 +221,7 @@ async fn a_growth_rejects_or_confines_what_cannot_spread() {
     let url = receiver.url("/");
     let host = url.split('/').nth(2).unwrap();
     let settings = format!(
-        "--on in --out out --lanes 2 --allow-http {host} --allow-private --max-attempts 1000"
+        "--on in --out out --lanes 2 --allow-http {host} --http-repeat {host}=header:Idempotency-Key,24h --allow-private --max-attempts 1000"
     );
     broker.deploy("m", World::Consumer, &stream, &settings).await;
     produce(&broker, "in", &format!("http {url}")).await;
@@ -252,7 +252,7 @@ async fn a_growth_is_rejected_while_a_failed_request_could_be_separated_from_its
     let receiver = Receiver::start(|_, _| Reply::status(404)).await;
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("in", 4).await;
-    let settings = format!("--on in --out out --allow-http {} --allow-private", receiver.address);
+    let settings = format!("--on in --out out {}", receiver.grants());
     broker.deploy("m", World::Consumer, &guest("stream").await, &settings).await;
     produce(&broker, "in", &format!("http {}", receiver.url("/"))).await;
     broker.described("m", |status| status.open_dead_letters == KEYS as u64).await;
@@ -265,7 +265,7 @@ async fn a_growth_is_rejected_if_it_would_move_pending_requests_to_another_shard
     let receiver = Receiver::start(|_, _| Reply::status(503)).await;
     let broker = Broker::start(PROGRAM).await;
     broker.run("topic create in --shard-offset 1").await.ok();
-    let settings = format!("--on in --allow-http {} --allow-private", receiver.address);
+    let settings = format!("--on in {}", receiver.grants());
     broker.deploy("m", World::Consumer, &guest("stream").await, &settings).await;
     produce(&broker, "in", &format!("http {}", receiver.url("/"))).await;
     receiver.received(1).await;

@@ -61,7 +61,7 @@ async fn entries_and_timers_are_shown_to_those_who_may_read_the_state() {
 async fn a_request_is_shown_with_its_failure_and_without_its_query() {
     let receiver = Receiver::start(|_, _| Reply::status(410)).await;
     let fixture = Fixture::start(&[("in", 1)]).await;
-    let http = format!("--allow-private --allow-http {}", receiver.address);
+    let http = receiver.grants();
     fixture.deploy_script(&format!("--on in {http}")).await;
     let script = format!("http {}", receiver.url("/pay?token=hunter2"));
     fixture.send_all("in", [record("other", script.as_str()), record("k", script.as_str())]).await;

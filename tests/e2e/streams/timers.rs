@@ -63,7 +63,7 @@ async fn a_timer_is_retried_dead_lettered_traced_and_redriven_like_a_record() {
     let receiver = Receiver::start(|_, _| Reply::status(200)).await;
     let fixture = Fixture::start(&[("in", 1)]).await;
     let retries = "--table gates --max-attempts 3 --backoff fixed:1ms";
-    let http = format!("--allow-private --allow-http {}", receiver.address);
+    let http = receiver.grants();
     fixture.deploy_script(&format!("--on in {retries} {http}")).await;
     fixture.send("in", record("k", "timer t processing +0 count n; gate open; say first")).await;
     let (letters, _) = fixture.dead_letters(1).await;

@@ -8,6 +8,7 @@
 
 mod index;
 mod measure;
+mod requests;
 mod shards;
 
 use std::collections::HashSet;

@@ -29,7 +29,7 @@ use crate::egress::access::HttpAccess;
 use crate::egress::{url, webhook_headers};
 use crate::limits::LEASE_MS_RANGE;
 use crate::{Catalog, Error, Principal, Role};
-use choices::{require_grace, require_unrouted, resolve_idempotency_keys};
+use choices::{require_grace, require_unrouted, resolve_idempotency_keys, resolve_repeat_rules};
 use previous::{Content, Previous};
 
 /// The pause reason of a deployment that was deployed paused, or paused by an operator.
@@ -180,6 +180,7 @@ impl ResolvedSettings {
             settings.inherit_history(active, added_start);
         }
         stream::resolve_lanes(&mut settings, request, active, catalog)?;
+        resolve_repeat_rules(&mut settings, &request.patch, active);
 
         // Validate the result.
         check(&settings)?;

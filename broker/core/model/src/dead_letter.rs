@@ -16,8 +16,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    FailureReason, Header, LaterFailure, ModuleDigest, Offset, Record, RecordView, Timestamp,
-    limits,
+    FailureReason, Header, LaterFailure, Lineage, ModuleDigest, Offset, Record, RecordView,
+    Timestamp, limits,
 };
 
 /// The prefix of the names of all provenance headers.
@@ -30,6 +30,7 @@ const SOURCE_PARTITION: &str = "dlq-source-partition";
 const SOURCE_OFFSET: &str = "dlq-source-offset";
 const SOURCE_APPEND_TS: &str = "dlq-source-append-ts";
 const RESET_TS: &str = "dlq-reset-ts";
+const LINEAGE: &str = "dlq-lineage";
 const DEPLOYMENT: &str = "dlq-deployment";
 const VERSION: &str = "dlq-version";
 const DIGEST: &str = "dlq-digest";
@@ -39,7 +40,7 @@ const LAST_FAILED: &str = "dlq-last-failed-ts";
 /// The header that is repeated with each [`LaterFailure`] in a dead letter's history.
 const HISTORY: &str = "dlq-history";
 /// The maximum number of entries in a dead letter's history. The oldest is removed first.
-const HISTORY_MAX: usize = 14;
+const HISTORY_MAX: usize = 12;
 /// The header that lists the calls that the record had made at its latest failure, one on each
 /// line.
 const CALLS: &str = "dlq-calls";
@@ -53,8 +54,9 @@ const EDITED_TS: &str = "dlq-edited-ts";
 /// separators, if they are unknown.
 const ORIGIN: &str = "dlq-origin";
 /// The maximum number of provenance headers besides the history: those of the first failure, the
-/// two that an edit of the dead letter's value adds, `dlq-origin`, and the list of calls.
-const OTHER_HEADERS: usize = 18;
+/// two that an edit of the dead letter's value adds, `dlq-origin`, the list of calls, and the
+/// dead letter's own [lineage](Lineage::HEADER).
+const OTHER_HEADERS: usize = 20;
 
 const _: () = assert!(OTHER_HEADERS + HISTORY_MAX <= limits::BROKER_HEADERS_MAX);
 
@@ -174,6 +176,8 @@ pub struct DeadLetter {
     /// When the deployment's cursor on this partition was last reset before the record failed, if
     /// ever. The idempotency key of a webhook's request includes this time.
     pub reset_ts: Option<Timestamp>,
+    /// The lineage of the record, if it could lead to an HTTP request. A redrive continues it.
+    pub lineage: Option<Lineage>,
     /// The failures after redrives, oldest first, each as the text of a [`LaterFailure`].
     pub history: Vec<String>,
     /// If an operator has edited the value of a dead letter and this one is the result, the offset
@@ -209,6 +213,7 @@ impl DeadLetter {
             source_append_ts: None,
             source_topic_id: None,
             reset_ts: None,
+            lineage: None,
             history: Vec::new(),
             edited_from: None,
         }
@@ -216,7 +221,7 @@ impl DeadLetter {
 
     /// Returns `record` with this provenance in its headers. If the record is already a dead
     /// letter, its first provenance stays, and this one is added to its history, which keeps the
-    /// last 14 entries. That suits a redriven record; for any other, use
+    /// last 12 entries. That suits a redriven record; for any other, use
     /// [`replace_in`](Self::replace_in).
     pub fn attach_to(&self, record: &Record) -> Record {
         let mut encoded = record.clone();
@@ -245,6 +250,9 @@ impl DeadLetter {
         }
         if let Some(ts) = self.reset_ts {
             add(RESET_TS, ts.to_string());
+        }
+        if let Some(lineage) = self.lineage {
+            add(LINEAGE, lineage.to_string());
         }
         add(DEPLOYMENT, self.deployment.clone());
         add(VERSION, self.version.to_string());
@@ -402,6 +410,7 @@ impl DeadLetter {
             source_append_ts: number(SOURCE_APPEND_TS).map(Timestamp),
             source_topic_id: number(SOURCE_TOPIC_ID),
             reset_ts: number(RESET_TS).map(Timestamp),
+            lineage: text(LINEAGE).and_then(|text| text.parse().ok()),
             edited_from: number(EDITED_FROM).map(Offset),
             history: record
                 .headers
@@ -507,7 +516,7 @@ mod tests {
             encoded = later.attach_to(&encoded);
             let read = DeadLetter::from_record(&encoded).unwrap();
             assert_eq!((read.reason.as_str(), read.last_failed_ts), ("trap", Timestamp(9)));
-            assert_eq!(read.history.len() as u64, failure.min(14));
+            assert_eq!(read.history.len() as u64, failure.min(12));
             let last = format!("{failure} error of triage v2 at t/3@77 after 4: why");
             assert_eq!(read.history.last(), Some(&last));
         }

@@ -19,7 +19,7 @@
 //! | 48 | 4 | records |
 //! | 52 | 4 | bytes of the batch |
 //! | 56 | 4 | CRC-32C of the batch |
-//! | 60 | 1 | flags: bit 0 rewritten (not the bytes its producer sent), bit 1 awaits routing, bit 2 has a watermark (both never on the wire); others 0 |
+//! | 60 | 1 | flags: bit 0 rewritten (not the bytes its producer sent), bit 1 awaits routing, bit 2 has a watermark, bit 3 has a lineage (the last three never on the wire); others 0 |
 //! | 61 | 1 | compression: 0 none, 1 lz4, 2 zstd |
 //! | 62 | 1 | hops: how many modules, bindings and dead-letterings the records have passed |
 //! | 63 | 1 | [`TransactionRole`]: 0 none, 1 records, 2 copies, 3 commit, 4 abort. Always 0 on the wire |
@@ -40,6 +40,8 @@ const REWRITTEN: u8 = 1;
 const AWAITS_ROUTING: u8 = 2;
 /// The bit of an envelope's flags that is set if a watermark follows the fixed fields.
 const HAS_WATERMARK: u8 = 4;
+/// The bit of an envelope's flags for [`Envelope::has_lineage`].
+const HAS_LINEAGE: u8 = 8;
 
 /// Identifies the idempotent producer of a batch, and the batch's position in that producer's
 /// sequence.
@@ -78,6 +80,10 @@ pub struct Envelope {
     pub rewritten: bool,
     /// Whether the batch is in a forwarding queue, and the shard that receives it must apply the topic's bindings.
     pub awaits_routing: bool,
+    /// Whether the records have a [`Lineage`](crate::Lineage), as all do that were appended in format
+    /// 33 or later. The HTTP requests for any other record keep the idempotency keys that an earlier
+    /// broker gave them. Clients never receive it.
+    pub has_lineage: bool,
     /// The event time before which the stream modules that write to the topic had written all their
     /// outputs, as of just before this batch's commit: the lowest of their output watermarks.
     /// `None` if the batch was written without one. Clients never receive it.
@@ -107,6 +113,7 @@ impl Envelope {
             crc: 0,
             rewritten: true,
             awaits_routing: false,
+            has_lineage: false,
             watermark: None,
             compression: Compression::None,
             hops: 0,
@@ -192,6 +199,7 @@ impl Envelope {
         out.put_u8(
             flag(REWRITTEN, self.rewritten)
                 | flag(AWAITS_ROUTING, self.awaits_routing)
+                | flag(HAS_LINEAGE, self.has_lineage)
                 | flag(HAS_WATERMARK, self.watermark.is_some()),
         );
         out.put_u8(self.compression.code());
@@ -220,7 +228,7 @@ impl Envelope {
             u32::from_le_bytes(bytes[at..at + 4].try_into().expect("slice has 4 bytes"))
         };
         let transaction = TransactionRole::from_code(bytes[63]);
-        if bytes[60] & !(REWRITTEN | AWAITS_ROUTING | HAS_WATERMARK) != 0
+        if bytes[60] & !(REWRITTEN | AWAITS_ROUTING | HAS_WATERMARK | HAS_LINEAGE) != 0
             || bytes[63] != 0 && transaction.is_none()
         {
             return Err(layout("unknown flags"));
@@ -248,6 +256,7 @@ impl Envelope {
             crc: u32_at(56),
             rewritten: bytes[60] & REWRITTEN != 0,
             awaits_routing: bytes[60] & AWAITS_ROUTING != 0,
+            has_lineage: bytes[60] & HAS_LINEAGE != 0,
             watermark,
             compression: Compression::from_code(bytes[61])
                 .ok_or_else(|| layout("unknown compression"))?,
@@ -313,6 +322,7 @@ mod tests {
             bytes: 0x99,
             crc: 0xaa,
             awaits_routing: false,
+            has_lineage: false,
             watermark: None,
             rewritten: true,
             compression: Compression::Zstd,

@@ -26,6 +26,9 @@ pub enum Error {
     /// A text is not a valid [`Rate`](crate::Rate), such as `100/m`.
     #[error("invalid rate {0:?}; use a positive whole number per s, m, h or d, as in 100/m")]
     Rate(String),
+    /// A text is not a valid [`RepeatRule`](crate::RepeatRule).
+    #[error("invalid rule {0:?}; use {choices}", choices = crate::RepeatRule::CHOICES)]
+    RepeatRule(String),
     /// A producer's name is not 1 to 200 bytes of `A-Z a-z 0-9 . _ -`.
     #[error("invalid producer name {0:?}; must be 1 to {max} characters from A-Z a-z 0-9 . _ -", max = limits::PRODUCER_NAME_BYTES_MAX)]
     ProducerName(String),

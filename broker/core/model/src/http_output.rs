@@ -55,6 +55,10 @@ impl HttpOutput {
     /// change in a restore.
     pub const ORIGIN_HEADER: &'static str = "logmill-origin";
 
+    /// The name of the header with the text from which a stored request's idempotency key derives.
+    /// Without it, the key derives from the [origin](Self::ORIGIN_HEADER).
+    pub const KEY_HEADER: &'static str = "logmill-key-source";
+
     /// The name of the header that a request's dead letter has if one of its tries may have reached
     /// the receiver.
     pub const MAY_HAVE_ARRIVED_HEADER: &'static str = "logmill-may-have-arrived";

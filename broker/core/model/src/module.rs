@@ -280,6 +280,9 @@ crate::open_enum! {
         /// The module did not repeat an HTTP call that it had already sent for this record, and
         /// that may have had an effect.
         CallChanged = "call-changed",
+        /// An HTTP call may have had an effect, and its host would not recognize it if it were sent
+        /// again.
+        CallUncertain = "call-uncertain",
         /// The module made an HTTP call that is malformed, or that breaks a rule of `http.fetch`.
         InvalidCall = "invalid-call",
         /// In a replay, the module made an HTTP call that has no recorded result.
@@ -302,6 +305,7 @@ impl FailureReason {
                     | Self::Crash
                     | Self::Hops
                     | Self::CallChanged
+                    | Self::CallUncertain
                     | Self::UnrecordedCall
                     | Self::Undecidable
             )

@@ -59,6 +59,7 @@ fn envelope() -> Envelope {
         crc: batch.crc(),
         rewritten: false,
         awaits_routing: false,
+        has_lineage: false,
         watermark: None,
         compression: Compression::None,
         hops: 0,

@@ -93,6 +93,7 @@ impl From<ModelError> for Fault {
             | ModelError::GatewaySettings(_)
             | ModelError::Backoff(_)
             | ModelError::Rate(_)
+            | ModelError::RepeatRule(_)
             | ModelError::OutputGrant(_)
             | ModelError::Idempotency(_)
             | ModelError::LeaseId(_)

@@ -309,7 +309,9 @@ impl Frame {
             Self::Ack(ack) => ack.encode(out),
             Self::Credit(bytes) => out.put_u64_le(*bytes),
             // The envelope of a data frame has a fixed size, without room for a watermark.
-            Self::Data(data) => Envelope { watermark: None, ..data.envelope }.encode(out),
+            Self::Data(data) => {
+                Envelope { watermark: None, has_lineage: false, ..data.envelope }.encode(out)
+            }
             Self::Progress(Progress { next, end }) => {
                 out.put_u64_le(next.0);
                 out.put_u64_le(end.0);

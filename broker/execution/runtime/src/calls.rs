@@ -20,8 +20,13 @@
 //!
 //! **The invariant.** A call is *unsafe* unless the handler declares that repeating it has no
 //! effect. An unsafe call that may have had an effect is *pinned*. Every later invocation must
-//! repeat it unchanged, or the record becomes a dead letter. [`history`] has these rules.
+//! repeat it unchanged, or the record becomes a dead letter. [`history`] has these rules. A call
+//! that may have arrived is sent again only as the [rule](logmill_model::RepeatRule) for its host
+//! allows, and otherwise its record becomes a dead letter too.
 
+pub mod answer;
 pub mod history;
+pub(crate) mod outgoing;
 pub mod pending;
+pub mod refresh;
 pub(crate) mod sweep;

@@ -16,6 +16,7 @@
 pub mod blocker;
 pub mod breaker;
 pub mod call;
+pub(crate) mod call_starts;
 mod claim_wait;
 pub mod claims;
 mod clocks;
@@ -24,6 +25,7 @@ pub mod deployment_store;
 pub mod driver;
 pub(crate) mod http_calls;
 pub mod key_rule;
+mod lineages;
 pub(crate) mod pipeline;
 mod poison;
 mod read;
@@ -67,6 +69,7 @@ use call::LaneContext;
 use commits::{InFlightCommit, UnsentCommit};
 use driver::{Event, LaneDriver, Redriven};
 use http_calls::LaneHttpCalls;
+use lineages::LineageNeeds;
 use pipeline::CommitPipeline;
 use poison::PoisonCheck;
 use read::{Batches, ReadAhead};
@@ -97,6 +100,7 @@ pub(crate) struct Lane {
     context: Arc<LaneContext>,
     store: LaneStore,
     http_calls: LaneHttpCalls,
+    lineages: Arc<LineageNeeds>,
     /// The priority with which the next run waits for a worker thread.
     urgency: Urgency,
     /// Whether the last invocation lost its module instance, so that the next run must start a new
@@ -171,6 +175,7 @@ impl Lane {
             arrived: if context.transit.is_some() { Arrived::default() } else { Arrived::ALL },
             store: LaneStore::new(db, &context.deployment_store, *id),
             http_calls: LaneHttpCalls::new(&context.deployment_store.calls, id.source),
+            lineages: Arc::default(),
             urgency: Urgency::Live,
             must_replace_instance: false,
             read_ahead: HashMap::new(),
@@ -235,6 +240,12 @@ impl Lane {
         align_keys(&mut self.drivers);
         self.drivers[0].account.held_bytes = self.store.due.charge_held();
         self.drivers.iter_mut().for_each(LaneDriver::charge);
+
+        let call_starts = self.change_call_starts();
+        if !call_starts.is_empty() {
+            let flow = self.commit(RunResult { call_starts, ..RunResult::default() }).await;
+            return self.resume(flow).await;
+        }
 
         if self.has_next_run() {
             let flow = self.handle_or_finish().await;
@@ -412,7 +423,7 @@ impl Lane {
 
         let room = self.drivers.iter().find_map(LaneDriver::next_room_check);
         let timers = [self.next_due(), self.next_check(), room, self.http_calls.next_deletion()];
-        let timer = timers.into_iter().flatten().min();
+        let timer = timers.into_iter().chain([self.next_start_check()]).flatten().min();
 
         let inbox = Arc::clone(&self.http_calls.inbox);
         let arrivals = self.wait_for_arrivals();
@@ -600,6 +611,9 @@ impl Lane {
     /// each input, and [`execute`](Self::execute) puts them back.
     fn next_run(&mut self) -> Run {
         let catalog = self.db.views.catalog();
+        if let Some(lineages) = self.lineages.updated(&self.context, &catalog) {
+            self.lineages = Arc::new(lineages);
+        }
         let granted_topics = self.context.grants.topics();
         let topics = granted_topics.map(|topic| catalog.topic(topic).cloned()).collect();
         let expiry_policy = |driver: &LaneDriver| match catalog.topic(&driver.spec.topic) {
@@ -622,6 +636,7 @@ impl Lane {
         Run {
             context: Arc::clone(&self.context),
             topics,
+            lineages: Arc::clone(&self.lineages),
             expiry,
             catalog,
             handler: None,

@@ -351,3 +351,14 @@ pub(crate) const TRANSIT_DEADLINE: Duration = Duration::from_secs(3);
 /// A timer that has waited this many milliseconds for the records of another shard is reported in
 /// its lane's status.
 pub(crate) const TRANSIT_REPORTED_MS: u64 = 3000;
+
+/// How often a lane looks for calls that are stored as started, but wait. Such a call is stored as
+/// unstarted once it is this old, and its deployment has had no result for as long.
+pub(crate) const CALL_START_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The age at which a waiting call is stored as unstarted even while other calls get results. Its
+/// first try then costs a commit, which a queue that moves this slowly can afford.
+pub(crate) const CALL_START_UNUSED_MAX: Duration = Duration::from_secs(30);
+/// How long a try keeps its permits while it waits for its lane to store its start.
+pub(crate) const CALL_START_WAIT_MAX: Duration = Duration::from_secs(10);
+/// For how long after a handler's first call its credentials count as current, in milliseconds.
+pub(crate) const CREDENTIALS_FRESH_MS: u64 = 10_000;

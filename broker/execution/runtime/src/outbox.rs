@@ -38,7 +38,7 @@ use logmill_catalog::egress::url::{self, InvalidUrl};
 use logmill_catalog::egress::webhook_headers::InvalidHeader;
 use logmill_log::TaskFuture;
 use logmill_matching::InvalidExpression;
-use logmill_model::{DeploymentName, Secret};
+use logmill_model::{DeploymentName, Idempotency, KeyPlace, Secret};
 use logmill_state::secrets_key::{Secrets, SecretsKeyError};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -46,6 +46,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::limits::{REQUESTS_FINISH_MAX, SEND_BYTES_PER_SECOND_MIN, SENDING_KIB_MAX};
+use crate::requests::key_place::with_key_field;
 use cleaning::ResponseCleaner;
 use format::WebhookFormatFactory;
 use gate::Hosts;
@@ -104,12 +105,34 @@ impl HttpRequest {
     /// [`large_bodies`](Self::large_bodies).
     pub const SMALL_BODY_BYTES: usize = 128 << 10;
 
-    /// Adds the idempotency key by which the receiver recognizes the tries of one request, and
-    /// extends the timeout by the time that the body may take on a slow link. The progress of an
+    /// Returns whether the request has the header in which its host reads the idempotency key.
+    fn has_key(&self, place: &KeyPlace) -> bool {
+        matches!(place, KeyPlace::Header(name) if self.headers.contains_key(name))
+    }
+
+    /// Sets the idempotency key by which the receiver recognizes the tries of one request. If the
+    /// body has no room for it, it goes into the usual header.
+    fn set_key(&mut self, place: &KeyPlace, key: &[u8]) {
+        if let KeyPlace::Json(field) = place
+            && let Some(body) = with_key_field(&self.body, field, &String::from_utf8_lossy(key))
+        {
+            self.body = body;
+            return;
+        }
+        let name = match place {
+            KeyPlace::Header(name) => name,
+            KeyPlace::Json(_) | KeyPlace::Own if self.headers.contains_key(Idempotency::HEADER) => {
+                return;
+            }
+            KeyPlace::Json(_) | KeyPlace::Own => Idempotency::HEADER,
+        };
+        let name = HeaderName::from_bytes(name.as_bytes()).expect("a rule is validated");
+        self.headers.insert(name, HeaderValue::from_bytes(key).expect("a key is plain text"));
+    }
+
+    /// Extends the timeout by the time that the body may take on a slow link. The progress of an
     /// upload cannot be observed instead, because sockets and proxies buffer megabytes of it.
-    fn prepare_try(&mut self, idempotency_key: &str) {
-        let key = HeaderValue::from_str(idempotency_key).expect("a key is plain text");
-        self.headers.insert(HeaderName::from_static("idempotency-key"), key);
+    fn allow_for_upload(&mut self) {
         self.time_max += Duration::from_secs((self.body.len() / SEND_BYTES_PER_SECOND_MIN) as u64);
     }
 }

@@ -19,7 +19,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use logmill_model::{
-    DeadLetter, DeadLetterRoute, Header, LaneId, Offset, QueueSpec, Rate, Record, Timestamp,
+    DeadLetter, DeadLetterRoute, Header, LaneId, Lineage, Offset, QueueSpec, Rate, Record,
+    Timestamp,
 };
 use logmill_state::delivery::AttemptResult;
 use logmill_state::internal::Lessee;
@@ -225,6 +226,8 @@ pub struct QueuedRecord {
     pub redriven_from: Option<Box<Record>>,
     /// The number of hops that the record has taken through modules, bindings and dead-lettering.
     pub hops: u8,
+    /// The record's lineage, if a webhook delivers it and it has one.
+    pub lineage: Option<Lineage>,
     pub record: Record,
 }
 

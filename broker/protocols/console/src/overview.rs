@@ -260,6 +260,7 @@ pub(crate) fn class(kind: &ProblemKind) -> &'static str {
         ProblemKind::Waiting => "off",
         ProblemKind::Stalled
         | ProblemKind::Stale
+        | ProblemKind::Unconfirmed
         | ProblemKind::DeadLetters
         | ProblemKind::NoWorker
         | ProblemKind::Memory

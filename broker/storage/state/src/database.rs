@@ -179,6 +179,7 @@ impl Database {
             clock: clock.clone(),
             memory: Arc::clone(&budgets.reads),
             shows_erased: ShowErased::None,
+            shows_lineages: false,
         };
         let committer =
             Committer { sequencer: sequencer.clone(), views: Arc::clone(&views), disk_level };

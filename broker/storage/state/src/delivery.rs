@@ -44,7 +44,7 @@ use logmill_model::{
 };
 
 use crate::internal::{
-    CursorRecord, FailedAttempts, LeasePart, ParkedCalls, ParkedRecord, Requeued,
+    CallStart, CursorRecord, FailedAttempts, LeasePart, ParkedCalls, ParkedRecord, Requeued,
 };
 use crate::limits::{OPEN_RECORD_BYTES, PROBE_CANDIDATES_MAX};
 use crate::views::cursors::{LaneCursor, first_in_source};
@@ -324,11 +324,15 @@ impl Delivery {
                 record.calls = Some(ParkedCalls::Retrying);
             }
             record.changed_calls = None;
+            record.may_repeat_calls = false;
+            record.call_start = None;
         }
 
         if let AttemptResult::Waiting { ticket } = result {
             record.calls = Some(ParkedCalls::Awaiting(ticket));
             record.changed_calls = None;
+            record.may_repeat_calls = false;
+            record.call_start = None;
             // The run has ended normally, so it was not the cause of any crash.
             record.crashes = 0;
         }
@@ -350,6 +354,19 @@ impl Delivery {
             let calls = Some(ParkedCalls::Answered(ticket));
             self.parked.insert(offset, ParkedRecord { calls, ..record });
         }
+    }
+
+    /// Stores whether the call with this `ticket` may have begun. Returns `false`, and changes
+    /// nothing, unless the parked record at `offset` awaits that call.
+    pub fn set_call_start(&mut self, offset: Offset, ticket: u32, start: CallStart) -> bool {
+        let awaits = |record: &ParkedRecord| record.calls == Some(ParkedCalls::Awaiting(ticket));
+        if self.parked.get(offset).is_some_and(awaits)
+            && let Some(record) = self.unpark(offset)
+        {
+            self.park(offset, ParkedRecord { call_start: Some(Box::new(start)), ..record });
+            return true;
+        }
+        false
     }
 
     /// Counts an HTTP call that has ended without a response.

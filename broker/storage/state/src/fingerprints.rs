@@ -19,7 +19,7 @@ use sha2::{Digest, Sha256};
 /// can find two keys with the same fingerprint, with 2⁴⁸ hashes, but that harms only the second
 /// one, which is their own.
 #[serde_with::serde_as]
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, serde::Serialize, serde::Deserialize)]
 pub struct Fingerprint(#[serde_as(as = "serde_with::Bytes")] pub [u8; 12]);
 
 impl Fingerprint {

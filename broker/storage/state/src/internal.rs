@@ -90,7 +90,10 @@ use logmill_model::{PartitionId, TopicId};
 pub use logmill_model::internal::*;
 
 pub use audit::AuditRecord;
-pub use calls::{CallHistory, CallPart, CallStage, CallState, StoredCall, StoredInput, StoredRows};
+pub use calls::{
+    CallHistory, CallKey, CallPart, CallStage, CallStart, CallState, StoredCall, StoredInput,
+    StoredRows,
+};
 pub use copies::{CopyPlan, CopyRun, DeferredBatch, Originals};
 pub use cursor::{
     Arrival, CorrectionsProgress, CursorRecord, CursorsRecord, EndedLeases, FailedAttempts,

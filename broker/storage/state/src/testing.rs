@@ -46,6 +46,7 @@ pub fn stored_batch(base_offset: Offset, batch: RecordBatch) -> StoredBatch {
         crc: batch.crc(),
         rewritten: false,
         awaits_routing: false,
+        has_lineage: false,
         watermark: None,
         compression: batch.compression(),
         hops: 0,

@@ -335,6 +335,7 @@ impl Deploy {
             allow_http: deploy.allow_http,
             allow_private: deploy.allow_private,
             secrets: deploy.secrets.map(Vec::from_iter),
+            http_repeat: deploy.http_repeat.map(Vec::from_iter),
             ..DeploymentPatch::default()
         };
         self.consumer.copy_to(&mut patch);
@@ -361,6 +362,7 @@ impl Deploy {
             allow_http: patch.allow_http,
             allow_private: patch.allow_private,
             secrets: patch.secrets.map(BTreeMap::from_iter),
+            http_repeat: patch.http_repeat.map(BTreeMap::from_iter),
             unrouted: deployment.unrouted_key(),
             alternate: deployment.alternate_key(),
             paused: deployment.paused_key(),

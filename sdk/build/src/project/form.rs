@@ -14,7 +14,7 @@ use serde_json::{Value as Json, json};
 use toml_edit::{Item, Value};
 
 use super::syntax::{FileText, Invalid, Location, Node, as_list, as_table, has_variables};
-use super::variables::Variables;
+use super::variables::{Variables, substitute};
 
 /// The `$defs` of a JSON Schema: the schemas of the project file's tables, by name.
 pub(super) type Definitions = serde_json::Map<String, Json>;
@@ -258,6 +258,36 @@ impl<F: Form> Form for BTreeMap<String, F> {
 
     fn schema(definitions: &mut Definitions) -> Json {
         json!({"type": "object", "additionalProperties": F::schema(definitions)})
+    }
+}
+
+/// A table whose keys are hosts. They may have variables, like the list of hosts that they refer to.
+pub(super) struct ByHost<F>(PhantomData<F>);
+
+impl<F: Form> Form for ByHost<F> {
+    type Value = BTreeMap<String, F::Value>;
+
+    fn read(node: &Node<'_>, context: Context<'_>) -> Result<Self::Value, Invalid> {
+        let mut hosts = BTreeMap::new();
+        for (written, value) in read_entries::<F>(node, context)? {
+            let host = substitute(&written, context.variables)
+                .map_err(|error| Invalid::at(node, error))?;
+            if hosts.insert(host, value).is_some() {
+                return Err(Invalid::at(
+                    node,
+                    format!("{written} names the same host as another key"),
+                ));
+            }
+        }
+        Ok(hosts)
+    }
+
+    fn write(values: &Self::Value) -> Item {
+        BTreeMap::<String, F>::write(values)
+    }
+
+    fn schema(definitions: &mut Definitions) -> Json {
+        BTreeMap::<String, F>::schema(definitions)
     }
 }
 

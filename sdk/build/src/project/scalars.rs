@@ -16,8 +16,8 @@ use logmill_model::{
     ExchangeKind, FailureAction, FanOutSubscriber, FilterPolicyScope, Grant, Idempotency,
     IdempotencyKeys, IdempotencyScope, KafkaChange, KafkaSettings, MisplacedKeys, MissedRuns,
     OnExpired, OnFull, OnUnprocessed, Order, OutputGrant, Overflow, Pointer, ProjectName, Rate,
-    RecordSize, RetentionLimit, StartPosition, TokenName, TopicName, Unrouted, WebhookScheme,
-    World, format_duration, limits,
+    RecordSize, RepeatRule, RetentionLimit, StartPosition, TokenName, TopicName, Unrouted,
+    WebhookScheme, World, format_duration, limits,
 };
 use serde_json::{Value as Json, json};
 use toml_edit::Item;
@@ -95,6 +95,7 @@ scalars! {
     Unrouted, TEXT, "keep or refuse", values::parse_unrouted;
     Backoff, TEXT, "a backoff such as fixed:1s", str::parse, |backoff| format!("{backoff:#}");
     Rate, TEXT, "a rate such as 100/m";
+    RepeatRule, TEXT, "a rule such as header:Idempotency-Key,24h";
     Grant, TEXT, "RIGHT:KIND:PATTERN";
     Idempotency, TEXT, "header:NAME, key, json:/pointer or none";
     IdempotencyKeys, TEXT, "per-topic or shared";

@@ -11,10 +11,11 @@ use std::path::PathBuf;
 
 use logmill_model::{
     CronName, DeploymentName, ExchangeKind, FailureAction, FanOutSubscriber, Grant, KafkaSettings,
-    OutputGrant, Pointer, TokenName, TopicName, TopicPolicy, Unrouted, WebhookScheme, World,
+    OutputGrant, Pointer, RepeatRule, TokenName, TopicName, TopicPolicy, Unrouted, WebhookScheme,
+    World,
 };
 
-use super::form::{Context, Definitions, Form, Located, or};
+use super::form::{ByHost, Context, Definitions, Form, Located, or};
 use super::keys::{self, Keys, table};
 use super::scalars::{
     Binary, ByteRate, Command, ConfigValue, Millis, ModuleSecret, Partitions, PointerText,
@@ -395,6 +396,11 @@ table! {
         /// Secrets for the headers of HTTP requests, such as `{ token = "env:API_TOKEN" }`: `env:VARIABLE` or
         /// `file:PATH` on the broker's machine, with mode 600. Consumers only. Default: none.
         "secrets" secrets: Option<BTreeMap<String, String>> as Option<BTreeMap<String, ModuleSecret>> = None;
+        /// Whether each host may get an unsafe call again that may have arrived, such as
+        /// `{ "api.stripe.com" = "header:Idempotency-Key,24h" }`. A rule is `header:NAME,DURATION`,
+        /// `json:FIELD,DURATION`, `own,DURATION`, `harmless` or `never`. A host without one gets no unsafe call.
+        /// Consumers only. Default: none.
+        "http_repeat" http_repeat: Option<BTreeMap<String, RepeatRule>> as Option<ByHost<RepeatRule>> = None;
         /// The limits on the HTTP requests of a consumer.
         ..http: HttpSettings;
         /// The policy for a record without a route: `"keep"` it, or `"refuse"` its batch. Routers only.

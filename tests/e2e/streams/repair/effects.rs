@@ -27,7 +27,7 @@ async fn advance(fixture: &Fixture, time_ms: u64) {
 /// Starts a receiver, and returns the flags that allow requests to it.
 async fn receiver() -> (Receiver, String) {
     let receiver = Receiver::start(|_, _| Reply::status(200)).await;
-    let flags = format!("--allow-private --allow-http {}", receiver.address);
+    let flags = receiver.grants();
     (receiver, flags)
 }
 

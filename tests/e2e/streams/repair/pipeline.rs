@@ -432,7 +432,7 @@ async fn echo(is_down: impl Fn() -> bool + Send + Sync + 'static) -> Receiver {
 }
 
 async fn start_with_calls(receiver: &Receiver) -> Fixture {
-    start(&format!("--allow-private --allow-http {} --http-max-attempts 1", receiver.address)).await
+    start(&format!("{} --http-max-attempts 1", receiver.grants())).await
 }
 
 #[tokio::test]

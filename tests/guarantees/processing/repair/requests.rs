@@ -24,11 +24,7 @@ async fn deploy(broker: &Broker, flags: &str) {
 /// Deploys the faulty version, which may call a receiver.
 async fn start(receiver: &Receiver) -> Broker {
     let broker = Broker::start(PROGRAM).await;
-    deploy(
-        &broker,
-        &format!("--on in --out out --allow-private --allow-http {}", receiver.address),
-    )
-    .await;
+    deploy(&broker, &format!("--on in --out out {}", receiver.grants())).await;
     broker
 }
 

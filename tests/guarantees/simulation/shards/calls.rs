@@ -20,7 +20,8 @@ use std::time::Instant;
 
 use logmill_model::{
     ChangedCalls, DeadLetter, DeploymentPatch, EventTime, FailureReason, IdempotencyScope,
-    ModuleDigest, Offset, Record, StartPosition, Timestamp, TopicPolicy, partition_of_key,
+    ModuleDigest, Offset, Record, RepeatRule, StartPosition, Timestamp, TopicPolicy,
+    partition_of_key,
 };
 use logmill_tests::pause;
 use logmill_wire::{
@@ -123,6 +124,7 @@ impl<'a> Run<'a> {
             config: Some(config(0, false)),
             idempotency_scope: Some(scope),
             allow_http: Some(vec![bank::HOST.to_owned()]),
+            http_repeat: Some(vec![(bank::HOST.to_owned(), RepeatRule::assumed())]),
             http_max_attempts: Some(2),
             ..request.patch
         };

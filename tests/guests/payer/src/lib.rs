@@ -11,12 +11,14 @@
 //! | `rates` | each amount is multiplied by the row `rate` of the table `rates` |
 //! | `quotes` | a safe call to `/quote` precedes the charge |
 //! | `token` | is sent in the header `x-token` of the charge |
+//! | `tokens` | the row `token` of the table `tokens` is sent in that header |
+//! | `key` | is sent, followed by `-ID`, as the idempotency key |
+//! | `stamps` | the time follows the amount |
 //! | `delay` | the milliseconds after which a record with `later` is charged, in a timer; by default 1 |
 //! | `faulty` | a record with `throws` fails after its charge |
 //!
 //! The record `pages` instead follows the `link` headers from `/pages/1`, and outputs all bodies.
 
-use logmill_module::http::FetchError;
 use logmill_module::prelude::*;
 use logmill_module::stream::{Due, StreamModule, Table, TimeDomain, Timer, ValueState, keyed};
 
@@ -78,18 +80,26 @@ impl Payer {
             http::get(format!("{}/quote", self.url)).fetch("quote")?;
         }
 
-        let mut request =
-            http::post(format!("{}/charges", self.url)).body(format!("{id} {amount}"));
+        let mut body = format!("{id} {amount}");
+        if self.has("stamps") {
+            body = format!("{body} {}", keyed::processing_time_ms());
+        }
+        let mut request = http::post(format!("{}/charges", self.url)).body(body);
         if let Some(token) = self.config.get("token") {
             request = request.header("x-token", token);
         }
-        match request.fetch("charge") {
-            Ok(response) if response.status == DECLINED => Ok(None),
-            Ok(response) => Ok(Some(response.text()?.parse()?)),
-            // The receiver repeats its first response for an idempotency key, so no earlier try was booked.
-            Err(FetchError::Failed(error)) if error.status == Some(DECLINED) => Ok(None),
-            Err(error) => Err(error.into()),
+        if self.has("tokens") {
+            let token = Table::<u64>::new("tokens").get("token")?.unwrap_or(0);
+            request = request.header("x-token", token.to_string());
         }
+        if let Some(key) = self.config.get("key") {
+            request = request.header("idempotency-key", format!("{key}-{id}"));
+        }
+        let response = request.fetch("charge")?;
+        if response.status == DECLINED {
+            return Ok(None);
+        }
+        Ok(Some(response.text()?.parse()?))
     }
 
     fn read_pages(&self) -> Result<String> {

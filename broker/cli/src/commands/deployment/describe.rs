@@ -8,8 +8,8 @@ use std::fmt::Display;
 
 use itertools::Itertools as _;
 use logmill_model::{
-    Counts, DeliverySpec, DeploymentKind, IdempotencyScope, OnFailure, Order, OutputGrant,
-    StreamSpec, Timestamp, World, counted, format_duration,
+    Counts, DeliverySpec, DeploymentKind, HttpGrants, IdempotencyScope, OnFailure, Order,
+    OutputGrant, RepeatRule, StreamSpec, Timestamp, World, counted, format_duration,
 };
 use logmill_wire::{
     CallsDescription, DeploymentDescription, LaneDescription, RequestsDescription,
@@ -160,6 +160,20 @@ fn stream_settings(stream: &StreamSpec) -> Vec<(&'static str, String)> {
     ]
 }
 
+/// Lists a module's hosts, secrets and rules for repeating calls.
+fn http_grants(http: &HttpGrants) -> Vec<(&'static str, String)> {
+    let secrets = http.secrets.iter().map(|(name, source)| format!("{name}={source}"));
+    let stated = http.repeat.iter().map(|(host, rule)| format!("{host}={rule}"));
+    let assumed = |host| format!("{host}={} (assumed)", RepeatRule::assumed());
+    let mut all = vec![
+        ("allow-http", joined(&http.hosts)),
+        ("secrets", joined(secrets)),
+        ("http-repeat", joined(stated.chain(http.assumed_hosts().iter().map(assumed)))),
+    ];
+    all.extend(http.allow_private.then(|| ("allow-private", "yes".to_owned())));
+    all
+}
+
 /// Returns the label and value of each setting and count that applies to the deployment's kind. The
 /// caller omits those with an empty value.
 fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
@@ -200,12 +214,7 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
     all.extend(settings.unrouted().map(|unrouted| ("unrouted", unrouted.to_string())));
     match &settings.kind {
         DeploymentKind::Consumer(consumer) => {
-            let http = &consumer.http;
-            let secrets = http.secrets.iter().map(|(name, source)| format!("{name}={source}"));
-            all.extend([("allow-http", joined(&http.hosts)), ("secrets", joined(secrets))]);
-            if http.allow_private {
-                all.push(("allow-private", "yes".to_owned()));
-            }
+            all.extend(http_grants(&consumer.http));
             all.push(("http-limits", consumer.http_limits.summary()));
             all.extend(consumer.http_max_attempts.map(|max| ("http-attempts", max.to_string())));
             all.extend(settings.stream().into_iter().flat_map(stream_settings));

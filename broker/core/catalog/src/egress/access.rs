@@ -1,13 +1,15 @@
 //! Checks the HTTP requests of a module against its *grants*: the hosts and secrets that its
 //! deployment allows it to use.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use http::header::{
     CONNECTION, CONTENT_LENGTH, EXPECT, HOST, HeaderName, TE, TRAILER, TRANSFER_ENCODING, UPGRADE,
 };
 use http::{HeaderValue, Method};
-use logmill_model::{FailureReason, HttpGrants, HttpHeaderValue, HttpOutput};
+use logmill_model::{
+    FailureReason, HttpGrants, HttpHeaderValue, HttpOutput, KeyPlace, Record, RepeatRule,
+};
 use url::Url;
 
 use crate::egress::url::{host_of, parse};
@@ -17,17 +19,8 @@ const HOSTS_MAX: usize = 64;
 /// The maximum number of secrets that a deployment may grant.
 const SECRETS_MAX: usize = 64;
 /// The headers that a module may not set: hop-by-hop headers, and headers that the broker sets.
-const OWN_HEADERS: [HeaderName; 9] = [
-    HOST,
-    CONNECTION,
-    CONTENT_LENGTH,
-    TRANSFER_ENCODING,
-    UPGRADE,
-    TE,
-    TRAILER,
-    EXPECT,
-    HeaderName::from_static("idempotency-key"),
-];
+const OWN_HEADERS: [HeaderName; 8] =
+    [HOST, CONNECTION, CONTENT_LENGTH, TRANSFER_ENCODING, UPGRADE, TE, TRAILER, EXPECT];
 
 /// Returns whether a header belongs to the connection, or the broker sets it in every request.
 pub(super) fn is_own(header: &HeaderName) -> bool {
@@ -44,6 +37,10 @@ pub struct HttpAccess {
     pub allow_private: bool,
     /// The names of the secrets that header values may refer to.
     secrets: BTreeSet<String>,
+    /// The rules for repeating unsafe calls that a user has stated, by `HOST:PORT`.
+    pub stated_rules: BTreeMap<String, RepeatRule>,
+    /// The [assumed](HttpGrants::assumed_hosts) rules, likewise. A stated one takes precedence.
+    assumed_rules: BTreeMap<String, RepeatRule>,
 }
 
 /// The reason why an HTTP request is rejected, as a category and a message.
@@ -62,6 +59,29 @@ pub enum InvalidGrants {
     SecretSource(String),
     #[error("secret {0} is named twice")]
     DuplicateSecret(String),
+    #[error("--http-repeat names {0}, which --allow-http does not grant")]
+    UngrantedRule(String),
+    #[error("--http-repeat names {0} twice")]
+    DuplicateRule(String),
+    #[error("the header {0:?} cannot hold an idempotency key")]
+    KeyHeader(String),
+}
+
+/// Returns the one or two `HOST:PORT` that a granted `HOST` or `HOST:PORT` stands for.
+fn with_ports(host: &str) -> Result<BTreeSet<String>, InvalidGrants> {
+    let with_port = |scheme| {
+        let url = parse(&format!("{scheme}://{host}/")).ok()?;
+        let is_plain = url.path() == "/" && url.query().is_none() && url.fragment().is_none();
+        (is_plain && !host.contains(['/', '?', '#', '@', '*'])).then(|| host_of(&url))
+    };
+    let hosts: Option<_> = ["http", "https"].into_iter().map(with_port).collect();
+    hosts.ok_or_else(|| InvalidGrants::Host(host.to_owned()))
+}
+
+/// Returns whether a module may set the header with this name.
+fn is_settable(name: &str) -> bool {
+    HeaderName::from_bytes(name.as_bytes()).is_ok_and(|header| !is_own(&header))
+        && !HttpOutput::is_reserved(name)
 }
 
 impl HttpAccess {
@@ -77,18 +97,9 @@ impl HttpAccess {
 
         let mut access = Self { allow_private: *allow_private, ..Self::default() };
         for host in hosts {
-            let bad = || InvalidGrants::Host(host.clone());
-            let urls = ["http", "https"].map(|scheme| parse(&format!("{scheme}://{host}/")));
-            for url in urls {
-                let url = url.map_err(|_| bad())?;
-                let is_plain =
-                    url.path() == "/" && url.query().is_none() && url.fragment().is_none();
-                if !is_plain || host.contains(['/', '?', '#', '@', '*']) {
-                    return Err(bad());
-                }
-                access.hosts.insert(host_of(&url));
-            }
+            access.hosts.extend(with_ports(host)?);
         }
+        access.add_rules(grants)?;
 
         for (name, source) in secrets {
             let is_name = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
@@ -106,6 +117,47 @@ impl HttpAccess {
             }
         }
         Ok(access)
+    }
+
+    /// Validates and adds the rules for repeating calls to the granted hosts.
+    fn add_rules(&mut self, grants: &HttpGrants) -> Result<(), InvalidGrants> {
+        for host in grants.assumed_hosts() {
+            let ports = with_ports(host)?.into_iter();
+            self.assumed_rules.extend(ports.map(|host| (host, RepeatRule::assumed())));
+        }
+        for (host, rule) in &grants.repeat {
+            if let KeyPlace::Header(name) = rule.place()
+                && !is_settable(&name)
+            {
+                return Err(InvalidGrants::KeyHeader(name));
+            }
+            let ports = with_ports(host)?;
+            if ports.is_disjoint(&self.hosts) {
+                return Err(InvalidGrants::UngrantedRule(host.clone()));
+            }
+            for port in ports {
+                if self.stated_rules.insert(port, rule.clone()).is_some() {
+                    return Err(InvalidGrants::DuplicateRule(host.clone()));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the rule for repeating the unsafe calls to `HOST:PORT`; `None` if it may get none.
+    pub fn rule(&self, host: &str) -> Option<&RepeatRule> {
+        self.stated_rules.get(host).or_else(|| self.assumed_rules.get(host))
+    }
+
+    /// Returns the `HOST:PORT` of the request that a record of `_requests` holds, if it is valid.
+    pub fn host_of(request: &Record) -> Option<String> {
+        Some(host_of(&parse(&HttpOutput::from_record(request).ok()?.url).ok()?))
+    }
+
+    /// Returns whether `hosts` include `host` with one of its ports. Each is `HOST` or `HOST:PORT`.
+    pub(crate) fn overlaps(hosts: &[String], host: &str) -> bool {
+        let ports = with_ports(host).unwrap_or_default();
+        hosts.iter().any(|listed| with_ports(listed).is_ok_and(|own| !own.is_disjoint(&ports)))
     }
 
     /// Returns whether `grants` allow a host or port that `before` does not. Also returns `true` if
@@ -145,7 +197,7 @@ impl HttpAccess {
             let parsed = HeaderName::from_bytes(name.as_bytes()).ok();
             match parsed {
                 None => return Err(invalid(format!("bad header name {name:?}"))),
-                Some(header) if is_own(&header) || HttpOutput::is_reserved(name) => {
+                Some(_) if !is_settable(name) => {
                     return Err(invalid(format!(
                         "header {name} is set by the broker; leave it out"
                     )));
@@ -174,10 +226,9 @@ mod tests {
 
     fn grants(hosts: &[&str]) -> HttpGrants {
         HttpGrants {
-            has_unapproved_hosts: false,
             hosts: hosts.iter().map(ToString::to_string).collect(),
-            allow_private: false,
             secrets: vec![("token".to_owned(), "env:TOKEN".to_owned())],
+            ..HttpGrants::NONE
         }
     }
 
@@ -225,7 +276,6 @@ mod tests {
             ("Transfer-Encoding", "chunked"),
             ("content-length", "0"),
             ("Proxy-Authorization", "a"),
-            ("Idempotency-Key", "a"),
             ("http-url", "http://b.com"),
         ] {
             let rejected = access.check(&request("http://a.com/", header)).unwrap_err();

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use http::HeaderValue;
 use http::header::HeaderName;
-use logmill_model::{DeploymentName, WebhookSettings};
+use logmill_model::{DeploymentName, Idempotency, WebhookSettings};
 
 use super::access::is_own;
 
@@ -48,7 +48,7 @@ pub fn parse_name(text: &str) -> Result<HeaderName, InvalidHeader> {
         Ok(name) if text.len() <= NAME_BYTES_MAX => name,
         _ => return Err(InvalidHeader::Name(text.chars().take(NAME_BYTES_MAX).collect())),
     };
-    if is_own(&name) || [ID, TIMESTAMP, SIGNATURE].contains(&name) {
+    if is_own(&name) || name == Idempotency::HEADER || [ID, TIMESTAMP, SIGNATURE].contains(&name) {
         return Err(InvalidHeader::Own(name));
     }
     Ok(name)

@@ -6,8 +6,10 @@
 
 mod grace;
 mod idempotency_keys;
+mod repeat_rules;
 mod unrouted;
 
 pub(crate) use grace::require_grace;
 pub(crate) use idempotency_keys::resolve_idempotency_keys;
+pub(crate) use repeat_rules::resolve_repeat_rules;
 pub(crate) use unrouted::require_unrouted;

@@ -112,11 +112,13 @@ pub(crate) fn by_name(content: Content<'_>) -> BTreeMap<String, String> {
     }
     if !settings.http().is_empty() {
         named.remove("http");
-        let HttpGrants { hosts, allow_private, secrets, .. } = settings.http();
+        let HttpGrants { hosts, allow_private, secrets, repeat, .. } = settings.http();
         let secrets = secrets.iter().map(|(name, source)| format!("{name}={source}"));
         named.insert("allow_http".to_owned(), hosts.join(", "));
         named.insert("allow_private".to_owned(), allow_private.to_string());
         named.insert("secrets".to_owned(), join_sorted(secrets));
+        let rules = repeat.iter().map(|(host, rule)| format!("{host}={rule}"));
+        named.extend((!repeat.is_empty()).then(|| ("http_repeat".to_owned(), join_sorted(rules))));
     }
     if let Some(consumer) = settings.consumer() {
         let HttpLimits { rate, concurrency, timeout_ms } = consumer.http_limits;

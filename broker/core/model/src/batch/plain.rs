@@ -10,7 +10,10 @@ use super::{
     BatchBuilder, HAS_KEY, HAS_VALUE, HEADER_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES, RecordBatch,
     malformed, u16_at, u32_at,
 };
-use crate::{Error, HeaderRef, Record, RecordRef, RecordView, Timestamp, header, limits};
+use crate::{
+    Error, HeaderRef, Lineage, Record, RecordParts, RecordRef, RecordView, Timestamp, header,
+    limits,
+};
 
 /// The decompressed and checked records of a batch, from [`RecordBatch::decompressed`]. Cheap to
 /// clone.
@@ -141,6 +144,19 @@ impl PlainBatch {
         builder.seal()
     }
 
+    /// Returns an uncompressed batch in which no record has the control header `name`, or `None` if
+    /// that already holds. The records keep their offsets, and the batch keeps its span.
+    #[must_use]
+    pub fn without_control(&self, name: &str) -> Option<RecordBatch> {
+        self.iter().find(|record| record.control(name).is_some())?;
+        let mut builder = BatchBuilder::with_capacity(self.records.len());
+        for record in self {
+            builder.copy_to(&without_control(&record, name), record.offset_delta);
+        }
+        builder.last_delta = self.last_delta;
+        Some(builder.seal())
+    }
+
     /// Returns an uncompressed batch without the records at these `indices`, which must be
     /// ascending offset deltas. The other records are renumbered from 0. Returns `None` if no
     /// record is left.
@@ -154,6 +170,18 @@ impl PlainBatch {
             }
         }
         (!builder.is_empty()).then(|| builder.seal())
+    }
+}
+
+/// Returns the parts of a record, except for its control header `name`.
+fn without_control<'a>(record: &RecordRef<'a>, name: &str) -> RecordParts<'a> {
+    let headers =
+        record.headers_with_roles().map(|(role, name, value)| HeaderRef { name, value, role });
+    RecordParts {
+        key: record.key,
+        value: record.value,
+        headers: headers.filter(|header| !header.is_control(name)).collect(),
+        create_ts: record.create_ts,
     }
 }
 
@@ -209,6 +237,19 @@ impl EncodedRecord {
     /// validated, so they must not come from another process.
     pub fn from_own_bytes(bytes: Bytes) -> Self {
         Self(bytes)
+    }
+
+    /// Removes the [header of the record's lineage](Lineage::HEADER), and returns that lineage, if
+    /// it has one.
+    #[inline]
+    pub fn take_lineage(&mut self) -> Option<Lineage> {
+        if u16_at(&self.0, 18) == 0 {
+            return None;
+        }
+        let record = parse(&self.0);
+        let lineage = Lineage::decode(record.control(Lineage::HEADER)?);
+        *self = Self::new(&without_control(&record, Lineage::HEADER));
+        lineage
     }
 
     /// Decodes the record. Its key, value and header values share this buffer.

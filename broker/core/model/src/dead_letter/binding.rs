@@ -4,7 +4,7 @@
 //! and other bindings copy it in the same commit.
 
 use super::{DEPLOYMENT, DeadLetter, RecordSource, SOURCE_APPEND_TS, SOURCE_OFFSET};
-use crate::{Header, Offset, Record, Timestamp, TopicName};
+use crate::{Header, Offset, Record, RecordView, Timestamp, TopicName};
 
 /// The header that lists the topics to which the binding leads, but which have got the record on
 /// another path. The names are separated by spaces.
@@ -79,8 +79,8 @@ impl DeadLetter {
     }
 
     /// Returns the name of the deployment whose dead letter `record` is, if it is one.
-    pub fn deployment_of(record: &Record) -> Option<&[u8]> {
-        record.control(DEPLOYMENT).map(|name| &name[..])
+    pub fn deployment_of(record: &impl RecordView) -> Option<&[u8]> {
+        record.find_control(DEPLOYMENT)
     }
 }
 

@@ -12,7 +12,8 @@ use crate::{
     Annotations, Backoff, DeadLetterRoute, DedupeScope, DeploymentKind, DeploymentName,
     DeploymentSpec, EventTime, FailureAction, FanOutSubscription, Idempotency, IdempotencyKeys,
     IdempotencyScope, MisplacedKeys, ModuleLimits, OnFailure, Order, OutputGrant, Overflow, Rate,
-    RecordConditions, RecordSelection, StartPosition, TopicName, Unrouted, WebhookSettings, World,
+    RecordConditions, RecordSelection, RepeatRule, StartPosition, TopicName, Unrouted,
+    WebhookSettings, World,
 };
 
 /// The error for a patch with a setting that the deployment cannot have.
@@ -350,6 +351,8 @@ settings! {
     /// The secrets that a consumer's module may put in request headers, as pairs of name and
     /// source.
     secrets: Vec<(String, String)>, "--secret" => self.spec.consumer_mut()?.http.secrets;
+    /// The rules for repeating the unsafe calls of a consumer's module, as pairs of host and rule.
+    http_repeat: Vec<(String, RepeatRule)>, "--http-repeat" => self.spec.consumer_mut()?.http.repeat;
     /// The [rate](crate::HttpLimits::rate) of the module's HTTP requests.
     http_rate: Update<Rate>, "--http-rate" in Option<Rate> => self.spec.consumer_mut()?.http_limits.rate;
     /// The [concurrency](crate::HttpLimits::concurrency) of the module's HTTP requests.

@@ -443,12 +443,7 @@ impl DeploymentSpec {
     /// Returns the hosts and secrets that a consumer's module may use in HTTP requests. They are
     /// empty for other deployments.
     pub fn http(&self) -> &HttpGrants {
-        static EMPTY: HttpGrants = HttpGrants {
-            hosts: Vec::new(),
-            allow_private: false,
-            secrets: Vec::new(),
-            has_unapproved_hosts: false,
-        };
+        static EMPTY: HttpGrants = HttpGrants::NONE;
         self.consumer().map_or(&EMPTY, |consumer| &consumer.http)
     }
 

@@ -16,7 +16,7 @@ use std::str::FromStr;
 use bytes::Bytes;
 
 use super::{Due, Entry, TimeDomain};
-use crate::{EncodedRecord, HeaderRef, Record, RecordParts, Timestamp};
+use crate::{EncodedRecord, HeaderRef, Lineage, Record, RecordParts, Timestamp};
 
 /// The name of the header with the name of the timer's entry.
 const NAME: &str = "timer";
@@ -46,6 +46,9 @@ pub struct Timer {
     /// The number of timers directly before this one that each set the next to a time that had
     /// already passed.
     pub depth: u32,
+    /// The timer's lineage; `None` if it could lead to no HTTP request when it was set. Its
+    /// [record](Self::encode) does not include it.
+    pub lineage: Option<Lineage>,
 }
 
 /// The error for a timer's record in which the named part is missing or invalid. Only an edit of
@@ -106,6 +109,7 @@ impl TryFrom<&Record> for Timer {
             at: record.create_ts,
             hops: parse_header(record, HOPS)?.unwrap_or(0),
             depth: parse_header(record, DEPTH)?.unwrap_or(0),
+            lineage: None,
         })
     }
 }
@@ -128,7 +132,15 @@ mod tests {
     fn a_timer_survives_its_record() {
         let entry = Entry { name: "timeout".into(), value: "7".into() };
         let domain = TimeDomain::Event;
-        let timer = Timer { key: "k".into(), entry, domain, at: Timestamp(5), hops: 2, depth: 0 };
+        let timer = Timer {
+            key: "k".into(),
+            entry,
+            domain,
+            at: Timestamp(5),
+            hops: 2,
+            depth: 0,
+            lineage: None,
+        };
         let mut record = timer.encode().to_record();
         let headers = [("timer", "timeout"), ("timer-clock", "event"), ("timer-hops", "2")];
         assert_eq!(record.headers, headers.map(|(name, value)| crate::Header::new(name, value)));

@@ -8,7 +8,7 @@
 
 use logmill_model::{
     BudgetKind, CATALOG_REPAIR_EFFECT, CorruptOffsets, CorruptionDescription, DeploymentName,
-    DiskLevel, World, format_duration, named_enum,
+    DiskLevel, RepeatRule, World, format_duration, named_enum,
 };
 
 use crate::{
@@ -73,6 +73,8 @@ named_enum! {
         Stalled = "stalled",
         /// A repair has corrected the input of a module, which has not been repaired since.
         Stale = "stale",
+        /// A module's unsafe calls are repeated by a rule that no user has stated.
+        Unconfirmed = "unconfirmed",
         /// A deployment has dead letters that are neither redriven nor purged.
         DeadLetters = "dead letters",
         /// A lane or a replay is waiting, and will resume automatically.
@@ -362,9 +364,21 @@ impl DeploymentDescription {
             problems.push(new(ProblemKind::NoWorker, self.no_worker()));
         }
         problems.extend(self.stale_text().map(|text| new(ProblemKind::Stale, text)));
+        problems.extend(self.assumed_rules().map(|text| new(ProblemKind::Unconfirmed, text)));
         problems.extend(self.failing_requests().map(|text| new(ProblemKind::Waiting, text)));
         problems.extend(self.dropping().map(|text| new(ProblemKind::Dropping, text)));
         problems
+    }
+
+    /// Asks to confirm the rule for repeating calls, if any host has an assumed one.
+    fn assumed_rules(&self) -> Option<String> {
+        let hosts = self.settings.http().assumed_hosts();
+        let (first, rule) = (hosts.first()?, RepeatRule::assumed());
+        Some(format!(
+            "unsafe calls to {} are repeated as if the rule {rule} held; confirm or correct that, as with `logmill module deploy {} --http-repeat {first}={rule}`",
+            hosts.join(", "),
+            self.name
+        ))
     }
 
     /// Adds a problem for each lane that waits or is halted, except for lack of a worker.

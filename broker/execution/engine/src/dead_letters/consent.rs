@@ -53,21 +53,39 @@ pub(super) fn check(
     Ok(())
 }
 
+/// Whether a redrive can repeat the pinned calls of a dead letter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum PinnedCalls {
+    /// Each has its response, or would be recognized by its host. Or there are none.
+    Repeatable,
+    /// One may have arrived, and its host may not recognize it.
+    Uncertain,
+    /// Their history no longer exists.
+    Lost,
+}
+
 /// Checks that a redrive does not repeat a dead letter's pinned calls without the user's consent.
 ///
 /// `choice` is how the user wants to treat calls that cannot be matched with their history. It is
 /// allowed only if the handler has failed to repeat a pinned call (the reason `call-changed`), or
-/// if `are_calls_lost`: the dead letter lists pinned calls whose history no longer exists.
+/// if the `calls` are lost.
 ///
 /// # Errors
 ///
 /// A message that says why the dead letter is skipped, and how to redrive it.
 pub(super) fn check_calls(
     letter: &DeadLetter,
-    are_calls_lost: bool,
+    calls: PinnedCalls,
     choice: Option<ChangedCalls>,
     accepted: &BTreeSet<RepairImpact>,
 ) -> Result<(), String> {
+    if calls == PinnedCalls::Uncertain && !accepted.contains(&RepairImpact::RepeatedCalls) {
+        return Err(format!(
+            "one of its calls may have arrived, and its host would not recognize it again, so a redrive may repeat an effect such as a charge; check with the receiver, and purge it or pass --accept {}",
+            RepairImpact::RepeatedCalls
+        ));
+    }
+    let are_calls_lost = calls == PinnedCalls::Lost;
     if are_calls_lost && choice != Some(ChangedCalls::Forget) {
         return Err(format!(
             "its calls may have had effects, but a reset or a change of sources has deleted their responses; reconcile it with their receiver and purge it, or send them again with --calls forget --accept {}",
@@ -122,7 +140,8 @@ mod tests {
             (&trapped, true, forget, &none, false),
             (&trapped, true, forget, &all, true),
         ] {
-            let result = check_calls(letter, are_calls_lost, choice, accepted);
+            let calls = if are_calls_lost { PinnedCalls::Lost } else { PinnedCalls::Repeatable };
+            let result = check_calls(letter, calls, choice, accepted);
             assert_eq!(result.is_ok(), is_allowed, "{are_calls_lost} {choice:?}: {result:?}");
         }
     }

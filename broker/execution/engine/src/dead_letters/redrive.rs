@@ -11,10 +11,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use logmill_catalog::egress::access::HttpAccess;
 use logmill_model::{
     ChangedCalls, DeadLetter, DeploymentName, FailureReason, HttpOutput, LaneId, Offset,
     PartitionId,
 };
+use logmill_runtime::calls::history::needs_consent;
 use logmill_runtime::lanes::driver::DeliveryAccount;
 use logmill_runtime::lanes::redrive::{Redrive, redrive};
 use logmill_state::corrupt::without_location;
@@ -25,7 +27,7 @@ use logmill_state::seed::key_hash;
 use logmill_state::store::DiskReads;
 use logmill_wire::{DeadLetterStatus, DeadLettersMarked, RepairImpact, SkippedDeadLetters};
 
-use super::consent;
+use super::consent::{self, PinnedCalls};
 use super::find::{DeadLetterEntry, Dlq, Lookup, requested_offsets};
 use super::purge::NOT_A_DEAD_LETTER;
 #[cfg(doc)]
@@ -116,9 +118,9 @@ impl DeadLetters {
                 SkippedDeadLetters::add(&mut report.skipped, SUPERSEDED_WITH_CALLS, offset);
                 continue;
             }
-            let are_calls_lost = self.are_calls_lost(&dlq, &found).await?;
+            let calls = self.pinned_calls(&dlq, &found).await?;
             let is_past_window = matches!(&found, Lookup::Letter(info) if dlq.claim_expiry.affects(&info.provenance));
-            match self.candidate(&dlq, offset, &found, are_calls_lost, options) {
+            match self.candidate(&dlq, offset, &found, calls, options) {
                 Ok((lane, candidate)) if is_past_window && !accepts_duplicates => {
                     past_window.entry(lane).or_default().push(candidate);
                 }
@@ -177,13 +179,16 @@ impl DeadLetters {
         Ok(report)
     }
 
-    /// Returns whether a dead letter lists pinned calls whose history, with their responses, no
-    /// longer exists in the module's state.
-    async fn are_calls_lost(&self, dlq: &Dlq, found: &Lookup<RedriveInfo>) -> Result<bool, Error> {
+    /// Finds out from the module's state whether the pinned calls of a dead letter can be repeated.
+    async fn pinned_calls(
+        &self,
+        dlq: &Dlq,
+        found: &Lookup<RedriveInfo>,
+    ) -> Result<PinnedCalls, Error> {
         let Lookup::Letter(RedriveInfo { provenance, has_pinned_calls: true, .. }) = found else {
-            return Ok(false);
+            return Ok(PinnedCalls::Repeatable);
         };
-        let Ok(lane) = self.lane_of(dlq, provenance) else { return Ok(false) };
+        let Ok(lane) = self.lane_of(dlq, provenance) else { return Ok(PinnedCalls::Repeatable) };
         let deployment = self.supervisor.get(&dlq.name);
         let deployment = deployment.ok_or_else(|| self.db.quarantine.no_deployment(&dlq.name))?;
         let store = deployment.deployment_store(dlq.deployment.id);
@@ -191,11 +196,22 @@ impl DeadLetters {
 
         let record = RecordPosition { partition: lane.source, offset: provenance.source.offset };
         for (_, state) in store.all() {
-            if state.get(&CallHistory::key(record), &mut DiskReads::default())?.is_some() {
-                return Ok(false);
+            if let Some(stored) = state.get(&CallHistory::key(record), &mut DiskReads::default())? {
+                let history = CallHistory::decode(&stored)?;
+                let catalog = self.db.views.catalog();
+                let access = catalog
+                    .settings(&dlq.name)
+                    .and_then(|active| HttpAccess::new(active.http()).ok());
+                let rule = |host: &str| access.as_ref()?.rule(host);
+                let is_uncertain = needs_consent(&history, rule, self.db.clock.now());
+                return Ok(if is_uncertain {
+                    PinnedCalls::Uncertain
+                } else {
+                    PinnedCalls::Repeatable
+                });
             }
         }
-        Ok(true)
+        Ok(PinnedCalls::Lost)
     }
 
     /// Checks that the dead letter at `offset` is open, and that `options` allow redriving it.
@@ -205,7 +221,7 @@ impl DeadLetters {
         dlq: &Dlq,
         offset: Offset,
         found: &Lookup<RedriveInfo>,
-        are_calls_lost: bool,
+        calls: PinnedCalls,
         options: &RedriveOptions,
     ) -> Result<(LaneId, RedriveCandidate), Skip> {
         let position = dlq.position(offset);
@@ -220,15 +236,23 @@ impl DeadLetters {
 
         consent::check(provenance, options.reason, &options.accepted).map_err(Skip::Reason)?;
         let changed_calls = options.changed_calls;
-        consent::check_calls(provenance, are_calls_lost, changed_calls, &options.accepted)
+        consent::check_calls(provenance, calls, changed_calls, &options.accepted)
             .map_err(Skip::Reason)?;
 
         let source = provenance.source.offset;
         let lane = self.lane_of(dlq, provenance)?;
         let since = provenance.superseded_since(options.force);
         let is_edited = provenance.edited_from.is_some();
-        let candidate =
-            RedriveCandidate { source, position, since, is_edited, key: *key, changed_calls };
+        let may_repeat_calls = options.accepted.contains(&RepairImpact::RepeatedCalls);
+        let candidate = RedriveCandidate {
+            source,
+            position,
+            since,
+            is_edited,
+            key: *key,
+            changed_calls,
+            may_repeat_calls,
+        };
         Ok((lane, candidate))
     }
 
@@ -241,7 +265,13 @@ impl DeadLetters {
     /// Returns whether a redrive with the default options would purge the dead letter `found` as
     /// superseded.
     fn would_be_purged(&self, dlq: &Dlq, offset: Offset, found: &Lookup<RedriveInfo>) -> bool {
-        match self.candidate(dlq, offset, found, false, &RedriveOptions::default()) {
+        match self.candidate(
+            dlq,
+            offset,
+            found,
+            PinnedCalls::Repeatable,
+            &RedriveOptions::default(),
+        ) {
             Ok((lane, candidate)) => {
                 self.preview_lane(dlq, lane, &[candidate]) == [RedriveOutcome::Superseded]
             }

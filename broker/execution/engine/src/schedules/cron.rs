@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use logmill_catalog::planner::crons::expression::Expression;
-use logmill_model::{CronName, MissedRuns, PartitionId, Record, RecordBatch, Timestamp};
+use logmill_model::{CronName, Lineage, MissedRuns, PartitionId, Record, RecordBatch, Timestamp};
 use logmill_state::Append;
 use logmill_state::database::Database;
 use logmill_state::internal::{CronRecord, SchedulesRecord};
@@ -112,7 +112,11 @@ impl DueEntry {
         let change = SchedulesRecord::Cron(self.name.clone(), Some(Box::new(next))).encode();
         let change = Append::new(PartitionId::SCHEDULES, RecordBatch::from_records([&change])?);
 
-        let record = Record { create_ts: time, ..entry.record.clone() };
+        let mut record = Record { create_ts: time, ..entry.record.clone() };
+        if topics.db.views.catalog().leads_to_requests(&entry.topic) {
+            let parts = [b"cron", self.name.as_str().as_bytes(), &time.0.to_be_bytes()];
+            record.headers.push(Lineage::root(&parts, time).to_header());
+        }
         let topic = topics.db.topics.get(&entry.topic)?;
         let partition = topic.partition_for(record.key.as_deref()).unwrap_or(0);
         let produced = vec![Produce::new(partition, RecordBatch::from_records([&record])?)];

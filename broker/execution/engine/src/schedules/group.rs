@@ -7,8 +7,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use logmill_model::{
-    CommitClass, Idempotency, Offset, PartitionId, Record, RecordBatch, ScheduleId, Timestamp,
-    TopicId, TopicName,
+    CommitClass, Idempotency, Lineage, Offset, PartitionId, Record, RecordBatch, ScheduleId,
+    Timestamp, TopicId, TopicName,
 };
 use logmill_state::database::Reader;
 use logmill_state::internal::{ScheduleLocation, ScheduleRecord, SchedulesRecord};
@@ -82,16 +82,22 @@ impl Group {
 
         let topic = db.topics.get(&name)?;
         let partitions = topic.partitions;
-        let mut found = self.read(&db.reader).await?;
+        let mut found = self.read(&db.reader.with_lineages()).await?;
         self.places.retain(|place| found.contains_key(&place.id));
         if self.places.is_empty() {
             return Ok(Box::pin(async { Ok(()) }));
         }
 
+        let is_traced = db.views.catalog().leads_to_requests(&name);
         // The records by their number of hops and their partition.
         let mut parts = BTreeMap::<(u8, u32), Vec<Record>>::new();
         for ScheduleLocation { id, .. } in &self.places {
-            let Some((schedule, record)) = found.remove(id) else { continue };
+            let Some((schedule, mut record)) = found.remove(id) else { continue };
+            if is_traced && record.control(Lineage::HEADER).is_none() {
+                let times = [schedule.due.0, record.create_ts.0].map(u64::to_be_bytes);
+                let parts = [&b"delay"[..], &id.to_string().into_bytes(), times.as_flattened()];
+                record.headers.push(Lineage::root(&parts, schedule.due).to_header());
+            }
             // The topic may have changed since the partition was chosen.
             let follows_key =
                 topic.policy.dedupes_per_key() && record.control(Idempotency::HEADER).is_some();

@@ -70,6 +70,7 @@ impl Merge {
                 // The receiver hides erased records itself, and its replays may need them.
                 buffer = reader
                     .showing(ShowErased::All)
+                    .with_lineages()
                     .read(queue, next, bytes_per_queue)
                     .await?
                     .into();

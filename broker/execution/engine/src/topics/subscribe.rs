@@ -357,14 +357,14 @@ impl Subscription {
     }
 }
 
-/// Clears the transaction and watermark fields in the envelopes of `batches`, since Logmill's own
-/// clients know neither.
+/// Clears the fields in the envelopes of `batches` that Logmill's own clients do not know.
 fn hide_internal_fields(batches: &mut [StoredBatch]) {
     for StoredBatch { envelope, .. } in batches {
         *envelope = Envelope {
             producer: envelope.sequenced_by(),
             transaction: None,
             watermark: None,
+            has_lineage: false,
             ..*envelope
         };
     }

@@ -17,23 +17,30 @@ use std::sync::Arc;
 use bytes::Bytes;
 use itertools::Itertools as _;
 use logmill_model::{
-    CallResponse, CallResult, ChangedCalls, DeadLetter, HttpCall, HttpOutput, Timestamp,
+    CallResponse, CallResult, ChangedCalls, DeadLetter, HttpCall, HttpOutput, RepeatRule, Timestamp,
 };
 use logmill_state::fingerprints::Fingerprint;
 use logmill_state::internal::{
-    AttemptCalls, CallHistory, CallPart, CallStage, CallState, RecordPosition, StoredCall,
+    AttemptCalls, CallHistory, CallKey, CallPart, CallStage, CallStart, CallState, RecordPosition,
+    StoredCall,
 };
+
+use super::answer::{Answer, CallEnd};
+use super::refresh;
 
 /// The maximum number of calls, including resent ones, that one attempt may send. It stops a
 /// handler whose calls differ in each invocation.
 const SENT_IN_ATTEMPT_MAX: u32 = 2 * HttpCall::PER_RUN_MAX as u32;
 
-const UNAUTHORIZED: u16 = 401;
+/// The status with which any host refuses a call for good.
+const PAYMENT_REQUIRED: u16 = 402;
 
 /// A record's history of HTTP calls during one invocation of its handler.
 #[derive(Debug, Clone, Default)]
 pub struct OpenHistory {
     history: CallHistory,
+    /// Whether the invocation continues an attempt whose awaited call has ended.
+    is_resumed: bool,
     /// The result that this invocation is the first to see, with the name of its call.
     arrived: Option<(String, CallResult)>,
     /// The indexes of the stored calls that the invocation has repeated so far, in the order in
@@ -53,6 +60,8 @@ pub enum Lookup {
     Resend(usize),
     /// The call is new, and must be sent.
     New,
+    /// A [refresh] has reached the rejected call, which has this index in the history.
+    Refresh(usize),
 }
 
 /// Why a handler may not make an HTTP call.
@@ -78,6 +87,32 @@ pub enum CallRejected {
     /// index.
     #[error("a pinned call was not repeated")]
     Omitted(usize),
+    /// The call with this index may have arrived, and must not be sent again.
+    #[error("a call must not be repeated")]
+    Unrepeatable(usize),
+    /// A [refresh] makes an unsafe call that has no result, and so cannot reach the rejected one.
+    #[error("makes another unsafe call with the current table rows and responses")]
+    Diverged,
+}
+
+/// An operator's decisions about the calls of a record that is redriven.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Redriven {
+    /// What to do about calls that have changed.
+    pub choice: Option<ChangedCalls>,
+    /// The current time, if the operator consents to repeat calls that their hosts may not recognize.
+    pub consent_ts: Option<Timestamp>,
+}
+
+/// What the idempotency key of a request derives from.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum KeySource {
+    /// This text, for a record that predates lineages. The key is spelled as hexadecimal digits.
+    Origin(String),
+    /// This text. The key is spelled as a UUID.
+    Cause(String),
+    /// The module has set this key itself.
+    Supplied(Bytes),
 }
 
 /// Hashes the parts of a request that must not change once it is pinned: its method, URL and body.
@@ -89,30 +124,55 @@ pub fn digest(request: &HttpOutput) -> Fingerprint {
 }
 
 impl OpenHistory {
-    /// Opens a history to continue its attempt, now that the awaited call has this `result`.
-    pub fn resume(mut history: CallHistory, result: CallResult) -> Self {
-        let is_awaited = |call: &&mut StoredCall| matches!(call.state, CallState::Awaited { .. });
-        let Some(call) = history.calls.iter_mut().find(is_awaited) else {
+    /// Opens a history to continue its attempt, now that the awaited call has this `answer`.
+    pub fn resume(mut history: CallHistory, answer: impl Into<Answer>) -> Self {
+        let Answer { end, first_try } = answer.into();
+        let is_awaited = |call: &StoredCall| matches!(call.state, CallState::Awaited { .. });
+        let Some(index) = history.calls.iter().position(is_awaited) else {
             return Self { history, ..Self::default() };
         };
-        call.state = match &result {
-            Ok(response) => CallState::Responded {
-                status: response.status,
-                bytes: u32::try_from(response.body.len()).unwrap_or(u32::MAX),
-            },
-            Err(failure) => CallState::Failed(failure.clone()),
+
+        let call = &mut history.calls[index];
+        call.is_refused = matches!(end, CallEnd::Refused(_));
+        let (state, result) = match end {
+            CallEnd::Result(Ok(response)) | CallEnd::Refused(Ok(response)) => {
+                (responded(&response), Ok(response))
+            }
+            CallEnd::Result(Err(failure)) | CallEnd::Refused(Err(failure)) => {
+                (CallState::Failed(failure.clone()), Err(failure))
+            }
+            CallEnd::Unauthorized(failure) => {
+                (CallState::Unauthorized(failure.clone()), Err(failure))
+            }
+            CallEnd::Unrepeatable(failure) => {
+                (CallState::Unrepeatable(failure.clone()), Err(failure))
+            }
+            CallEnd::Withdrawn => return Self::without_call(history, index),
         };
+        call.state = state;
+        if result.is_err() {
+            call.start = first_try.map(CallStart::Since).or(call.start);
+        }
         let arrived = Some((call.name.clone(), result));
-        Self { history, arrived, ..Self::default() }
+        Self { history, is_resumed: true, arrived, ..Self::default() }
     }
 
-    /// Opens a history for a retry or a redrive of its record. In a redrive, `choice` is the
-    /// operator's decision about calls that have changed.
+    /// Opens a history to continue its attempt as if the call with this index had not been made. The
+    /// safe calls that led only to it are made again too, since the handler may now need others.
+    fn without_call(mut history: CallHistory, index: usize) -> Self {
+        history.calls.remove(index);
+        let last_unsafe = history.calls.iter().rposition(|call| !call.is_safe);
+        history.calls.truncate(last_unsafe.map_or(0, |last| last + 1));
+        history.sent_in_attempt = 0;
+        Self { history, is_resumed: true, ..Self::default() }
+    }
+
+    /// Opens a history for a retry of its record, or for a redrive with these decisions.
     ///
     /// The calls up to the last pinned one are kept, because it may have been built from their
-    /// results. Later calls are made again. So are all safe calls if any call got status 401, since
-    /// one of them may have fetched a token that has expired.
-    pub fn next_attempt(mut history: CallHistory, choice: Option<ChangedCalls>) -> Self {
+    /// results. Later calls are made again.
+    pub fn next_attempt(mut history: CallHistory, redriven: Redriven) -> Self {
+        let Redriven { choice, consent_ts } = redriven;
         history.sent_in_attempt = 0;
         // A retry keeps the choice of the redrive that it continues.
         if history.stage != CallStage::Retrying {
@@ -121,19 +181,22 @@ impl OpenHistory {
         if choice == Some(ChangedCalls::Forget) {
             history.calls.clear();
             history.generation += 1;
+            history.forgets += 1;
         }
+        history.earliest = history.earliest.max(consent_ts.unwrap_or_default());
 
-        let was_unauthorized =
-            history.calls.iter().any(|call| status_of(call) == Some(UNAUTHORIZED));
         let last_pinned = history.calls.iter().rposition(StoredCall::is_pinned);
         for call in history.calls.split_off(last_pinned.map_or(0, |last| last + 1)) {
-            history.generation += u32::from(has_cached_rejection(&call));
+            history.generation += u32::from(is_refused(&call));
         }
+        history
+            .calls
+            .retain(|call| call.is_pinned() || !matches!(call.state, CallState::Unauthorized(_)));
         for call in &mut history.calls {
-            if call.is_safe && was_unauthorized {
-                call.state = CallState::Outdated;
-            } else if call.is_pinned() && !matches!(call.state, CallState::Responded { .. }) {
+            call.is_refreshed = false;
+            if call.is_unconfirmed() {
                 call.state = CallState::Unconfirmed;
+                call.start = consent_ts.map(|_| CallStart::Unstarted).or(call.start);
             }
         }
         Self { history, ..Self::default() }
@@ -161,8 +224,7 @@ impl OpenHistory {
         let replaced = history.calls.iter().position(|call| call.name == awaited.name);
         // The invocation has seen the table rows that are stored with the replaced call.
         let has_rows = replaced.is_some_and(|index| history.calls.remove(index).has_rows);
-        let bytes = u32::try_from(response.body.len()).unwrap_or(u32::MAX);
-        let state = CallState::Responded { status: response.status, bytes };
+        let state = responded(response);
         let index = self.repeated.len().min(history.calls.len());
         history.calls.insert(index, StoredCall { has_rows, state, ..awaited });
         history.sent += 1;
@@ -182,7 +244,35 @@ impl OpenHistory {
 
     /// Whether a call has ended without a response that the handler could use.
     pub(crate) fn has_failed_call(&self) -> bool {
-        self.history.calls.iter().any(|call| matches!(call.state, CallState::Failed(_)))
+        let has_failed =
+            |state| matches!(state, &CallState::Failed(_) | &CallState::Unrepeatable(_));
+        self.history.calls.iter().any(|call| has_failed(&call.state))
+    }
+
+    /// Whether the invocation continues an attempt, rather than beginning one.
+    pub(crate) fn is_resumed(&self) -> bool {
+        self.is_resumed
+    }
+
+    /// Returns the rejected call as it is sent again, if the invocation belongs to a [refresh].
+    pub(crate) fn refreshed(&self) -> Option<StoredCall> {
+        refresh::rejected(&self.history).map(|index| refresh::resent(&self.history.calls[index]))
+    }
+
+    /// Returns the name under which a new call is stored, and whether it belongs to a [refresh].
+    pub(crate) fn stored_name(&self, name: String) -> (String, bool) {
+        match refresh::rejected(&self.history) {
+            Some(_) => (refresh::stored_name(&name), true),
+            None => (name, false),
+        }
+    }
+
+    /// Returns the key that derives from a claim, if this invocation is the first to see its call
+    /// refused. No later record with that claim may use the key.
+    pub(crate) fn refused_key(&self) -> Option<Fingerprint> {
+        let (name, _) = self.arrived()?;
+        let call = self.history.calls.iter().find(|call| call.name == name && is_refused(call))?;
+        if let CallKey::Claim(key) = call.key { Some(key) } else { None }
     }
 
     /// Whether the record has sent a call, so that this history exists in the lane's state.
@@ -199,7 +289,12 @@ impl OpenHistory {
     /// Returns the stored call that the invocation is expected to make next. Until it does, the
     /// handler sees the time and the table rows that were stored with that call.
     pub fn upcoming(&self) -> Option<&StoredCall> {
-        self.history.calls.get(self.repeated.len())
+        let calls = &self.history.calls;
+        if refresh::rejected(&self.history).is_none() {
+            return calls.get(self.repeated.len());
+        }
+        let repeated = self.repeated.iter().filter(|index| calls[**index].is_for_refresh).count();
+        calls.iter().filter(|call| call.is_for_refresh).nth(repeated)
     }
 
     /// Returns the time that the handler sees: the time stored with the upcoming call, or else
@@ -221,6 +316,9 @@ impl OpenHistory {
         let HttpCall { name, request, is_safe } = call;
         if !(1..=HttpCall::NAME_BYTES_MAX).contains(&name.len()) {
             return Err(CallRejected::NameLength(name.len()));
+        }
+        if let Some(rejected) = refresh::rejected(&self.history) {
+            return self.look_up_in_refresh(call, rejected);
         }
         let found = self.history.calls.iter().position(|stored| stored.name == *name);
         if found.is_some_and(|index| self.repeated.contains(&index)) {
@@ -250,6 +348,7 @@ impl OpenHistory {
                 CallState::Unconfirmed | CallState::Awaited { .. } if is_reused => {
                     return Ok(Lookup::Resend(index));
                 }
+                CallState::Unrepeatable(_) => return Err(CallRejected::Unrepeatable(index)),
                 _ => {}
             }
         }
@@ -261,6 +360,28 @@ impl OpenHistory {
             return Err(CallRejected::NeverRepeated(name.clone()));
         }
         Ok(Lookup::New)
+    }
+
+    /// Decides how a call is answered in a [refresh] for the call with the index `rejected`.
+    fn look_up_in_refresh(
+        &mut self,
+        call: &HttpCall,
+        rejected: usize,
+    ) -> Result<Lookup, CallRejected> {
+        if self.history.calls[rejected].name == call.name {
+            return Ok(Lookup::Refresh(rejected));
+        }
+        match refresh::find(&self.history, call, |stored| stored.digest == digest(&call.request)) {
+            Some(index) => {
+                self.repeated.push(index);
+                Ok(Lookup::Stored(index))
+            }
+            None if !call.is_safe => Err(CallRejected::Diverged),
+            None if self.history.sent_in_attempt >= SENT_IN_ATTEMPT_MAX => {
+                Err(CallRejected::NeverRepeated(call.name.clone()))
+            }
+            None => Ok(Lookup::New),
+        }
     }
 
     fn first_unrepeated_pinned(&self) -> Option<usize> {
@@ -289,13 +410,13 @@ impl OpenHistory {
     pub fn describe_run(&self, after: &CallHistory) -> AttemptCalls {
         let result = self.arrived().map(|(_, result)| result);
         AttemptCalls {
-            is_resumed: result.is_some(),
+            is_resumed: self.is_resumed,
             status: match result {
                 Some(Ok(response)) => Some(response.status),
                 Some(Err(failure)) => failure.status,
                 None => None,
             },
-            has_failed: result.is_some_and(Result::is_err),
+            has_failed: result.is_some_and(Result::is_err) && self.refreshed().is_none(),
             awaited: after.awaited().map(|call| (call.name.clone(), call.host.clone())),
             has_pinned: after.has_pinned(),
         }
@@ -304,6 +425,9 @@ impl OpenHistory {
     /// Returns the history to store after an invocation that waits for the call `awaited`. That
     /// call replaces any stored one of the same name.
     pub fn after_call(&self, mut awaited: StoredCall) -> CallHistory {
+        if let Some(rejected) = refresh::rejected(&self.history) {
+            return refresh::after_call(&self.history, rejected, awaited);
+        }
         let mut after = self.history.clone();
         let stored = std::mem::take(&mut after.calls);
         after.stage = CallStage::Waiting;
@@ -321,7 +445,7 @@ impl OpenHistory {
             if !is_replaced && (call.is_pinned() || (leads_to_pinned && has_room)) {
                 kept.push(call.clone());
             } else {
-                after.generation += u32::from(has_cached_rejection(call));
+                after.generation += u32::from(is_refused(call));
             }
         }
 
@@ -341,35 +465,57 @@ impl OpenHistory {
     }
 }
 
-/// Returns the HTTP status of a call's last response, if it has had one.
-fn status_of(call: &StoredCall) -> Option<u16> {
-    match &call.state {
-        CallState::Responded { status, .. } => Some(*status),
-        CallState::Failed(failure) => failure.status,
-        CallState::Awaited { .. } | CallState::Unconfirmed | CallState::Outdated => None,
-    }
+fn responded(response: &CallResponse) -> CallState {
+    let bytes = u32::try_from(response.body.len()).unwrap_or(u32::MAX);
+    CallState::Responded { status: response.status, bytes }
 }
 
-/// Whether a call is unsafe and has certainly failed. Its receiver may then answer the same
-/// idempotency key with the same rejection, so a new try needs a new key.
-fn has_cached_rejection(call: &StoredCall) -> bool {
-    !call.is_safe && !call.is_pinned()
+/// Whether the host has refused an unsafe call for good. It would answer the same idempotency key
+/// with the same refusal, so a new try needs a new key. Any other status keeps the key: it may be the
+/// host's way to say that an earlier request with that key has had its effect.
+fn is_refused(call: &StoredCall) -> bool {
+    let is_declined = matches!(call.state, CallState::Responded { status: PAYMENT_REQUIRED, .. });
+    !call.is_safe && (call.is_refused || is_declined)
 }
 
-/// Returns the text from which the idempotency key of a call is derived. A restored broker derives
-/// the same one.
+/// Returns what the idempotency key of a call derives from. A restored broker derives the same key.
 ///
 /// The key of an unsafe call omits its content, so that a receiver rejects or ignores a changed
 /// request. The key of a safe call includes its content and its attempt, so that no receiver
 /// returns an outdated response.
-pub fn key_material(history: &CallHistory, call: &StoredCall) -> String {
+pub fn key_source(history: &CallHistory, call: &StoredCall) -> KeySource {
     let StoredCall { name, generation, digest, .. } = call;
-    let CallHistory { origin, attempts, .. } = history;
-    if call.is_safe {
-        format!("safe/{origin}/{generation}/{attempts}/{}/{name}", hex::encode(digest.0))
-    } else {
-        format!("unsafe/{origin}/{generation}/{name}")
+    let CallHistory { origin, lineage, attempts, sent, .. } = history;
+    let digest = hex::encode(digest.0);
+    match (&call.key, lineage.map(|lineage| hex::encode(lineage.hash))) {
+        (CallKey::Supplied(key), _) => KeySource::Supplied(key.clone()),
+        (CallKey::Claim(key), _) => KeySource::Cause(format!("claim/{}", hex::encode(key.0))),
+        (CallKey::Record, Some(hash)) if call.is_safe => {
+            KeySource::Cause(format!("safe/{hash}/{sent}/{digest}/{name}"))
+        }
+        (CallKey::Record, Some(hash)) => {
+            KeySource::Cause(format!("unsafe/{hash}/{generation}/{name}"))
+        }
+        (CallKey::Record, None) if call.is_safe => {
+            KeySource::Origin(format!("safe/{origin}/{generation}/{attempts}/{digest}/{name}"))
+        }
+        (CallKey::Record, None) => {
+            KeySource::Origin(format!("unsafe/{origin}/{generation}/{name}"))
+        }
     }
+}
+
+/// Returns whether the next attempt would have to send a call again that its host may not recognize
+/// at `now`. `rule` returns the rule for a `HOST:PORT`.
+pub fn needs_consent<'r>(
+    history: &CallHistory,
+    rule: impl Fn(&str) -> Option<&'r RepeatRule>,
+    now: Timestamp,
+) -> bool {
+    history.calls.iter().filter(|call| call.is_unconfirmed()).any(|call| {
+        let allows = |first| rule(&call.host).is_some_and(|rule| rule.allows_repeat(first, now));
+        !call.first_try().is_none_or(allows)
+    })
 }
 
 /// Lists the parts that are stored for a history: the copy of its record, and the request, response
@@ -393,13 +539,15 @@ pub fn parts(history: &CallHistory) -> Vec<CallPart<'_>> {
 /// Describes the calls of a history for its record's dead letter, one on each line.
 pub fn list_calls(history: &CallHistory) -> String {
     let mut lines = Vec::new();
-    for call in &history.calls {
+    for call in history.calls.iter().filter(|call| !call.is_for_refresh) {
         let result = match &call.state {
             CallState::Responded { status, .. } => status.to_string(),
-            CallState::Failed(failure) if failure.may_have_arrived => {
-                format!("failed, but may have arrived: {}", failure.reason)
+            CallState::Failed(failure)
+            | CallState::Unauthorized(failure)
+            | CallState::Unrepeatable(failure) => {
+                let arrived = if failure.may_have_arrived { ", but may have arrived" } else { "" };
+                format!("failed{arrived}: {}", failure.reason)
             }
-            CallState::Failed(failure) => format!("failed: {}", failure.reason),
             CallState::Awaited { .. } | CallState::Unconfirmed => "may have arrived".to_owned(),
             CallState::Outdated => continue,
         };

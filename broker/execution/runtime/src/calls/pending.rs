@@ -17,16 +17,20 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use logmill_model::{CallFailure, CallResult, HttpCall, Offset, PartitionId, Timestamp};
-use logmill_state::internal::{CallHistory, CallState, RecordPosition};
-use logmill_state::store::LaneState;
+use logmill_model::{CallFailure, FirstTry, Offset, PartitionId, Timestamp};
+use logmill_state::internal::{CallStart, RecordPosition};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, oneshot, watch};
+use tokio::time::{Instant, timeout};
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use super::history::key_material;
+use super::answer::{Answer, CallEnd, Tries};
+use super::outgoing::OutgoingCall;
 use super::sweep::ObsoleteHistory;
-use crate::limits::{CALL_PROBE_CANDIDATES_MAX, CALL_RESULTS_BYTES_MAX};
+use crate::limits::{
+    CALL_PROBE_CANDIDATES_MAX, CALL_RESULTS_BYTES_MAX, CALL_START_CHECK_INTERVAL,
+    CALL_START_UNUSED_MAX, CALL_START_WAIT_MAX,
+};
 
 /// The pending HTTP calls of one deployment in one shard. A record has at most one.
 #[derive(derive_more::Debug, Default)]
@@ -55,6 +59,8 @@ struct Inner {
     result_bytes: usize,
     /// The ID of the call that was added last.
     last_id: u64,
+    /// When a call last got its answer.
+    answered_at: Option<Instant>,
 }
 
 /// A call's place among those that wait for a try to the same host. Places sort by due time, and
@@ -74,6 +80,12 @@ struct PendingCall {
     id: u64,
     call: Arc<OutgoingCall>,
     tries: Tries,
+    /// Since when the call is durably stored as started; `None` while it is not.
+    may_start: Option<Instant>,
+    /// Wakes the try that waits for the call to be stored as started.
+    starting: Option<oneshot::Sender<()>>,
+    /// See [`OutgoingCall::is_outdated`].
+    is_outdated: bool,
     progress: Progress,
     /// Makes a shutdown wait for the call, from the start of a try until that fails or its result
     /// is durable.
@@ -85,45 +97,16 @@ enum Progress {
     Queued { due: Timestamp },
     /// The sender has taken the call for a try.
     Sending,
-    /// The call has this result, which its lane has yet to use.
-    Answered(CallResult),
+    /// The call has this answer, which its lane has yet to use.
+    Answered(Answer),
 }
 
-/// An HTTP call to send. Its request stays in the lane's state until a try needs it.
-pub(crate) struct OutgoingCall {
-    /// The first partition of the record's lane.
-    pub(crate) lane: PartitionId,
-    /// The state of that lane, from which the request is read.
-    pub(crate) state: Arc<LaneState>,
+/// A change of whether the call with this ticket [may have begun](crate::lanes::call_starts).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct StartChange {
     pub(crate) record: RecordPosition,
-    /// The call's number among the calls that were sent for its record.
     pub(crate) ticket: u32,
-    pub(crate) name: String,
-    /// The receiver, as `HOST:PORT`.
-    pub(crate) host: String,
-    pub(crate) is_safe: bool,
-    /// The text from which the call's idempotency key is derived; see [`key_material`].
-    pub(crate) key_material: String,
-    /// The size of the request's body, in bytes.
-    pub(crate) request_bytes: u32,
-    /// The size that the response may have, in bytes, given the record's earlier responses.
-    pub(crate) response_bytes_max: usize,
-    /// Whether an earlier attempt at the record has already sent this call.
-    pub(crate) is_resent: bool,
-    /// When the record began to wait for this call.
-    pub(crate) since: Timestamp,
-}
-
-/// The failed tries of a call since the broker started.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Tries {
-    pub(crate) count: u32,
-    /// When the last try failed, and why. The reason does not quote the response, so that any
-    /// operator may see it.
-    pub(crate) last: Option<(Timestamp, String)>,
-    /// Whether any try may have reached the receiver, including tries from before a restart or from
-    /// an earlier attempt.
-    pub(crate) may_have_arrived: bool,
+    pub(crate) start: CallStart,
 }
 
 /// A call that the sender has taken for a try. It must be [requeued](PendingCalls::requeue) or
@@ -133,6 +116,8 @@ pub(crate) struct TakenCall {
     id: u64,
     pub(crate) call: Arc<OutgoingCall>,
     pub(crate) tries: Tries,
+    /// See [`OutgoingCall::is_outdated`].
+    pub(crate) is_outdated: bool,
 }
 
 /// Counts a try toward the concurrency limit of its deployment until it is dropped.
@@ -171,6 +156,8 @@ pub(crate) enum NextTry {
 pub(crate) struct LaneInbox {
     /// The records whose calls have results, each with the ticket of its call.
     answered: Mutex<BTreeMap<RecordPosition, u32>>,
+    /// The starts that the sender waits for, until they are durable.
+    starts: Mutex<BTreeMap<RecordPosition, StartChange>>,
     /// The histories that the lane is asked to delete.
     obsolete: Mutex<Vec<ObsoleteHistory>>,
     /// Whether anything has arrived since the lane last looked.
@@ -202,42 +189,6 @@ pub struct OldestCall {
     pub last_error: Option<String>,
 }
 
-impl OutgoingCall {
-    /// Describes the call that a record's `history` awaits, and has awaited `since` that time.
-    /// Returns `None` if it awaits none.
-    pub(crate) fn new(
-        lane: PartitionId,
-        state: &Arc<LaneState>,
-        record: RecordPosition,
-        history: &CallHistory,
-        since: Timestamp,
-    ) -> Option<Self> {
-        let awaited = history.awaited()?;
-        Some(Self {
-            lane,
-            state: Arc::clone(state),
-            record,
-            ticket: history.sent,
-            name: awaited.name.clone(),
-            host: awaited.host.clone(),
-            is_safe: awaited.is_safe,
-            key_material: key_material(history, awaited),
-            request_bytes: awaited.request_bytes,
-            response_bytes_max: HttpCall::RESPONSE_BYTES_MAX
-                .saturating_sub(history.response_bytes()),
-            is_resent: awaited.state == CallState::Awaited { is_resent: true },
-            since,
-        })
-    }
-}
-
-impl Tries {
-    /// When the last try failed; `None` if none has.
-    pub(crate) fn tried_ts(&self) -> Option<Timestamp> {
-        self.last.as_ref().map(|(time, _)| *time)
-    }
-}
-
 impl LaneInbox {
     /// Returns whether anything has arrived in the inbox since this was last asked.
     #[inline]
@@ -259,6 +210,10 @@ impl LaneInbox {
     /// The records whose calls have results, each with the ticket of its call.
     pub(crate) fn answered(&self) -> Vec<(RecordPosition, u32)> {
         self.answered.lock().iter().map(|(record, ticket)| (*record, *ticket)).collect()
+    }
+
+    pub(crate) fn requested_starts(&self) -> Vec<StartChange> {
+        self.starts.lock().values().copied().collect()
     }
 
     /// Replaces the histories that the lane is asked to delete.
@@ -287,8 +242,7 @@ impl PendingCalls {
         inner.remove(record);
         let has_work = was_full || next.is_some();
         if let Some(call) = next {
-            let may_have_arrived = call.is_resent;
-            inner.insert(call, may_have_arrived);
+            inner.insert(call);
         }
         if has_work {
             self.queued.send_replace(());
@@ -301,8 +255,73 @@ impl PendingCalls {
         self.is_closed.load(Ordering::Relaxed)
     }
 
-    /// Returns the result of a record's call with this ticket, if it has arrived.
-    pub(crate) fn result(&self, record: RecordPosition, ticket: u32) -> Option<CallResult> {
+    /// Notes that these changes are durable, and wakes the tries that wait for them.
+    pub(crate) fn confirm_starts(&self, changes: &[StartChange]) {
+        let inner = &mut *self.inner.lock();
+        for change in changes.iter().filter(|change| change.start != CallStart::Unstarted) {
+            let pending = inner.calls.get_mut(&change.record);
+            let Some(pending) = pending.filter(|pending| pending.call.ticket == change.ticket)
+            else {
+                continue;
+            };
+            pending.may_start = Some(Instant::now());
+            inner
+                .inboxes
+                .entry(pending.call.lane)
+                .or_default()
+                .starts
+                .lock()
+                .remove(&change.record);
+            if let Some(waiting) = pending.starting.take() {
+                // Fails only if the try no longer waits.
+                let _ = waiting.send(());
+            }
+        }
+    }
+
+    /// Withholds the calls of these partitions that are stored as started, but certainly have not
+    /// arrived and have waited too long, or with `all` for any time. Adds the changes that store this.
+    /// Returns whether other calls may come to that.
+    pub(crate) fn take_unused_starts(
+        &self,
+        partitions: impl Iterator<Item = PartitionId>,
+        all: bool,
+        changes: &mut Vec<StartChange>,
+    ) -> bool {
+        let mut inner = self.inner.lock();
+        let is_moving =
+            inner.answered_at.is_some_and(|at| at.elapsed() < CALL_START_CHECK_INTERVAL);
+        let age_max = if is_moving { CALL_START_UNUSED_MAX } else { CALL_START_CHECK_INTERVAL };
+        let now = Instant::now();
+        let mut has_more = false;
+        for partition in partitions {
+            let [first, last] =
+                [0, u64::MAX].map(|offset| RecordPosition { partition, offset: Offset(offset) });
+            for (record, pending) in inner.calls.range_mut(first..=last) {
+                let Some(since) = pending.may_start.filter(|_| pending.tries.first.is_none())
+                else {
+                    continue;
+                };
+                if matches!(pending.progress, Progress::Queued { .. })
+                    && (all || now - since >= age_max)
+                {
+                    pending.may_start = None;
+                    let ticket = pending.call.ticket;
+                    changes.push(StartChange {
+                        record: *record,
+                        ticket,
+                        start: CallStart::Unstarted,
+                    });
+                } else {
+                    has_more = true;
+                }
+            }
+        }
+        has_more
+    }
+
+    /// Returns the answer to a record's call with this ticket, if it has arrived.
+    pub(crate) fn result(&self, record: RecordPosition, ticket: u32) -> Option<Answer> {
         let inner = self.inner.lock();
         let pending = inner.calls.get(&record).filter(|pending| pending.call.ticket == ticket)?;
         match &pending.progress {
@@ -312,19 +331,20 @@ impl PendingCalls {
     }
 
     /// Replaces the pending calls with those that the durable histories await, and keeps the
-    /// progress of the ones that were already pending. Any other call may have been sent before the
-    /// broker started. Fails each call to a host for which `is_granted` is false.
+    /// progress of the ones that were already pending. Fails each call to a host for which `is_granted` is false.
     pub(crate) fn reload(&self, awaited: Vec<OutgoingCall>, is_granted: impl Fn(&str) -> bool) {
         let mut inner = self.inner.lock();
         let mut abandoned: BTreeSet<RecordPosition> = inner.calls.keys().copied().collect();
         for call in awaited {
             abandoned.remove(&call.record);
-            let is_known = inner.calls.get(&call.record).is_some_and(|known| {
-                known.call.ticket == call.ticket && known.call.key_material == call.key_material
-            });
-            if !is_known {
-                inner.remove(call.record);
-                inner.insert(call, true);
+            match inner.calls.get_mut(&call.record) {
+                Some(known) if (known.call.ticket, &known.call.key) == (call.ticket, &call.key) => {
+                    known.is_outdated = call.is_outdated;
+                }
+                _ => {
+                    inner.remove(call.record);
+                    inner.insert(call);
+                }
             }
         }
         for record in abandoned {
@@ -341,11 +361,12 @@ impl PendingCalls {
                     status: None,
                     may_have_arrived: pending.tries.may_have_arrived || is_sending,
                 };
-                ungranted.push((*record, failure));
+                let first_try = pending.tries.first;
+                ungranted.push((*record, Answer { end: CallEnd::Result(Err(failure)), first_try }));
             }
         }
-        for (record, failure) in ungranted {
-            inner.set_progress(record, Progress::Answered(Err(failure)));
+        for (record, answer) in ungranted {
+            inner.set_progress(record, Progress::Answered(answer));
         }
         self.queued.send_replace(());
     }
@@ -398,7 +419,37 @@ impl PendingCalls {
         inner.set_progress(record, Progress::Sending);
         let pending = inner.calls.get_mut(&record)?;
         pending.unfinished = Some(unfinished);
-        Some(TakenCall { id, call: Arc::clone(&pending.call), tries: pending.tries.clone() })
+        let PendingCall { call, tries, is_outdated, .. } = pending;
+        Some(TakenCall {
+            id,
+            call: Arc::clone(call),
+            tries: tries.clone(),
+            is_outdated: *is_outdated,
+        })
+    }
+
+    /// Waits until a call is durably stored as started, and asks its lane to store `first` unless it
+    /// is. Returns `false` if that takes too long, or if a repair has outdated the call meanwhile.
+    pub(crate) async fn wait_for_start(&self, taken: &TakenCall, first: FirstTry) -> bool {
+        let OutgoingCall { lane, record, ticket, .. } = *taken.call;
+        let (waiting, started) = oneshot::channel();
+        match self.inner.lock().sending(taken) {
+            Some(PendingCall { may_start: Some(_), .. }) => return true,
+            Some(pending) => pending.starting = Some(waiting),
+            None => return false,
+        }
+
+        let inbox = self.inbox(lane);
+        inbox
+            .starts
+            .lock()
+            .insert(record, StartChange { record, ticket, start: CallStart::Since(first) });
+        inbox.announce();
+        let _ = timeout(CALL_START_WAIT_MAX, started).await;
+        inbox.starts.lock().remove(&record);
+        self.inner.lock().sending(taken).is_some_and(|pending| {
+            pending.may_start.is_some() && pending.is_outdated == taken.is_outdated
+        })
     }
 
     /// Hands back a call whose try has failed, with its updated tries, to be tried again at the
@@ -413,11 +464,13 @@ impl PendingCalls {
         }
     }
 
-    /// Passes the result of a call to its lane, unless its record no longer waits for it.
-    pub(crate) fn answer(&self, taken: &TakenCall, result: CallResult) {
+    /// Tells a call's lane how it has ended, unless its record no longer waits for it.
+    pub(crate) fn answer(&self, taken: &TakenCall, end: CallEnd) {
         let mut inner = self.inner.lock();
         if inner.sending(taken).is_some() {
-            inner.set_progress(taken.call.record, Progress::Answered(result));
+            inner.answered_at = Some(Instant::now());
+            let answer = Answer { end, first_try: taken.tries.first };
+            inner.set_progress(taken.call.record, Progress::Answered(answer));
         }
     }
 
@@ -478,12 +531,15 @@ impl Inner {
         self.result_bytes >= CALL_RESULTS_BYTES_MAX
     }
 
-    fn insert(&mut self, call: OutgoingCall, may_have_arrived: bool) {
+    fn insert(&mut self, call: OutgoingCall) {
         self.last_id += 1;
         let record = call.record;
         let pending = PendingCall {
             id: self.last_id,
-            tries: Tries { may_have_arrived, ..Tries::default() },
+            tries: call.tries.clone(),
+            may_start: call.may_start.then(Instant::now),
+            starting: None,
+            is_outdated: call.is_outdated,
             // A new call is due from when its record began to wait, so that a steady stream of them
             // cannot starve the retries.
             progress: Progress::Queued { due: call.since },
@@ -593,8 +649,10 @@ impl Inner {
 }
 
 /// Returns the memory that a call's result takes, in bytes.
-fn result_bytes(result: &CallResult) -> usize {
-    let Ok(response) = result else { return 0 };
+fn result_bytes(answer: &Answer) -> usize {
+    let (CallEnd::Result(Ok(response)) | CallEnd::Refused(Ok(response))) = &answer.end else {
+        return 0;
+    };
     let headers = response.headers.iter().map(|(name, value)| name.len() + value.len());
     response.body.len() + headers.sum::<usize>()
 }
@@ -617,31 +675,16 @@ mod tests {
         OutgoingCall { record: record(offset), ticket, ..OutgoingCall::example() }
     }
 
-    impl OutgoingCall {
-        pub(crate) fn example() -> Self {
-            Self {
-                lane: LANE,
-                state: LaneState::in_memory(),
-                record: record(0),
-                ticket: 1,
-                name: "charge".to_owned(),
-                host: "a:443".to_owned(),
-                is_safe: false,
-                key_material: String::new(),
-                request_bytes: 0,
-                response_bytes_max: 0,
-                is_resent: false,
-                since: NOW,
-            }
-        }
-    }
-
     fn take(calls: &PendingCalls) -> Option<TakenCall> {
         calls.take(&["a:443".to_owned()], Choice::LongestDue, NOW, TaskTracker::new().token())
     }
 
-    fn response(bytes: usize) -> CallResult {
-        Ok(CallResponse { status: 200, headers: Vec::new(), body: vec![0; bytes].into() })
+    fn response(bytes: usize) -> CallEnd {
+        CallEnd::Result(Ok(CallResponse {
+            status: 200,
+            headers: Vec::new(),
+            body: vec![0; bytes].into(),
+        }))
     }
 
     #[test]
@@ -651,7 +694,9 @@ mod tests {
         let in_flight = take(&calls).unwrap();
         assert!(!in_flight.tries.may_have_arrived);
 
-        calls.reload(vec![outgoing(0, 1), outgoing(1, 1)], |_| true);
+        let mut loaded = vec![outgoing(0, 1), outgoing(1, 1)];
+        loaded.iter_mut().for_each(|call| call.inherit(None));
+        calls.reload(loaded, |_| true);
         let inherited = take(&calls).unwrap();
         assert_eq!((inherited.call.record, inherited.tries.may_have_arrived), (record(1), true));
         assert!(take(&calls).is_none(), "the first call is not sent twice");
@@ -697,7 +742,7 @@ mod tests {
         let calls = PendingCalls::default();
         calls.replace(record(0), Some(outgoing(0, 1)));
         calls.reload(vec![outgoing(0, 1)], |_| false);
-        let failure = calls.result(record(0), 1).unwrap().unwrap_err();
+        let failure = calls.result(record(0), 1).unwrap().end.into_result().unwrap_err();
         assert!(!failure.may_have_arrived, "{failure:?}");
     }
 

@@ -12,11 +12,14 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use logmill_catalog::Catalog;
+use logmill_catalog::egress::access::HttpAccess;
 use logmill_model::limits::{CALL_OUTPUT_BYTES_MAX, DETAIL_BYTES_MAX, HOPS_MAX};
 use logmill_model::{
-    Backoff, Clocks, ConsumerSpec, DeadLetter, EncodedRecord, Envelope, FailureReason, Idempotency,
-    IdempotencyScope, LogLevel, Message, MisplacedKeys, NoIdempotencyKey, Offset, Order, Output,
-    Record, RecordView, RetryRequest, Timer, Timestamp, Verdict, VerdictRef,
+    Backoff, Clocks, ConsumerSpec, DeadLetter, EncodedRecord, Envelope, FailureReason, Header,
+    HttpOutput, Idempotency, IdempotencyScope, Lineage, LogLevel, Message, MisplacedKeys,
+    NoIdempotencyKey, Offset, Order, Output, Record, RecordView, RetryRequest, Timer, Timestamp,
+    Verdict, VerdictRef,
 };
 use logmill_state::clock::Clock;
 use logmill_state::delivery::{AttemptResult, FailedRecord, InputOffset};
@@ -45,6 +48,7 @@ use crate::modules::instances::IdleInstances;
 use crate::modules::outputs::{Grants, Writes};
 use crate::modules::seed::SeedKey;
 use crate::modules::workers::Workers;
+use crate::requests::descent::{Descent, as_read};
 use crate::requests::origin::Origin;
 
 /// A hook that runs before each invocation of a consumer module. If it returns a verdict, the
@@ -124,6 +128,8 @@ pub struct Call {
     /// When the record was appended to its source; `None` if it was redriven from a dead letter
     /// that lacks this time.
     pub append_ts: Option<Timestamp>,
+    /// The record's lineage; `None` if it predates lineages, or can lead to no HTTP request.
+    pub lineage: Option<Lineage>,
     /// The dead letter that the record was read from, if it was redriven.
     pub dead_letter: Option<Box<Record>>,
     /// The current time, as of the start of the run.
@@ -151,6 +157,7 @@ impl Call {
             hops: envelope.hops,
             record,
             append_ts: Some(envelope.append_ts),
+            lineage: None,
             dead_letter: None,
             now,
             failed: None,
@@ -164,8 +171,9 @@ impl Call {
     pub fn into_redriven(mut self) -> Self {
         let dead_letter = self.record.to_record();
         self.record = EncodedRecord::new(&DeadLetter::original(&dead_letter));
-        self.append_ts =
-            DeadLetter::from_record(&dead_letter).and_then(|letter| letter.source_append_ts);
+        let letter = DeadLetter::from_record(&dead_letter);
+        (self.append_ts, self.lineage) =
+            letter.map(|letter| (letter.source_append_ts, letter.lineage)).unwrap_or_default();
         // A record that was stopped at the hop limit would otherwise be stopped again at once.
         let is_at_limit = DeadLetter::is_for_hops(&dead_letter);
         let hops = if is_at_limit { 0 } else { self.hops.saturating_sub(1) };
@@ -266,6 +274,7 @@ impl Consumer {
         let call_rules = CallRules {
             access: Arc::clone(&grants.http),
             is_ordered_by_key: settings.delivery.order != Order::Partition,
+            claim_window_ms: settings.idempotency_window_ms,
         };
         Self {
             inputs,
@@ -341,7 +350,7 @@ impl Consumer {
     pub fn fire(&self, timer: Timer, offset: Offset, clocks: Clocks, now: Timestamp) -> Call {
         let at = InputOffset { input: TIMERS, offset };
         let record = timer.encode();
-        let hops = timer.hops;
+        let Timer { hops, lineage, .. } = timer;
         let stream = self.stream.as_ref().map(|context| StreamCall {
             is_firing: true,
             ..context.timer_invocation(timer, clocks)
@@ -351,6 +360,7 @@ impl Consumer {
             hops,
             record,
             append_ts: Some(now),
+            lineage,
             dead_letter: None,
             now,
             failed: None,
@@ -359,9 +369,42 @@ impl Consumer {
         }
     }
 
-    /// Identifies an invocation's record as the origin of its HTTP requests, from which their
-    /// idempotency keys are derived. `reset_ts` is the time of the last reset of the record's
-    /// cursor.
+    /// Returns whether anything that an invocation causes can lead to an HTTP request, and so needs
+    /// its [`Descent`].
+    pub fn leads_to_requests(&self, catalog: &Catalog) -> bool {
+        let mut written = self.grants.topics().chain([&self.spec().dlq]);
+        !self.grants.http.hosts.is_empty() || written.any(|topic| catalog.leads_to_requests(topic))
+    }
+
+    /// Returns what an invocation descends from. `reset_ts` is the time of the last reset of the
+    /// record's cursor.
+    pub fn descent(&self, call: &Call, reset_ts: Option<Timestamp>) -> Descent {
+        let source = self.inputs[call.at.input].source;
+        let root = || {
+            let root = Lineage::at(source, call.at.offset, call.identity().unwrap_or_default());
+            let earliest = call.timer().map_or(root.earliest, |timer| timer.at);
+            Lineage { earliest, ..root }
+        };
+        let own = call.lineage.unwrap_or_else(root);
+        let lineage =
+            self.seed_key.extend(as_read(own, &call.record, source.topic, call.hops, reset_ts));
+        Descent { lineage, has_old_keys: call.lineage.is_none(), reset_ts, first_claim: None }
+    }
+
+    /// Adds to each HTTP request among an invocation's `outputs` what its idempotency key derives from.
+    pub fn attach_keys(&self, descent: &Descent, outputs: &mut [RecordWrite]) {
+        let CallRules { access, claim_window_ms, .. } = &*self.call_rules;
+        let requests = outputs.iter_mut().filter(|write| write.is_request());
+        for (RecordWrite { record, .. }, number) in requests.zip(0..) {
+            // A rule that was only assumed says nothing about the receivers of such requests.
+            let rule = HttpAccess::host_of(record).and_then(|host| access.stated_rules.get(&host));
+            let source = descent.request_key(number, rule, *claim_window_ms);
+            record.headers.extend(source.map(|source| Header::new(HttpOutput::KEY_HEADER, source)));
+        }
+    }
+
+    /// Identifies an invocation's record as the origin of its HTTP requests. `reset_ts` is the time
+    /// of the last reset of the record's cursor.
     pub fn origin(&self, call: &Call, reset_ts: Option<Timestamp>) -> Origin {
         Origin {
             source: self.inputs[call.at.input].source,
@@ -388,7 +431,7 @@ impl Consumer {
         };
         // The first HTTP call of each attempt copies the record, since a redrive may have edited
         // it.
-        let is_resumed = call.history.as_ref().is_some_and(|history| history.arrived().is_some());
+        let is_resumed = call.history.as_ref().is_some_and(|history| history.is_resumed());
         let input = (stage == CallStage::Waiting && !is_resumed).then(|| StoredInput {
             record: match &call.dead_letter {
                 Some(dead_letter) => Record::clone(dead_letter),
@@ -396,10 +439,11 @@ impl Consumer {
             },
             append_ts: call.append_ts,
             hops: call.hops,
+            lineage: call.lineage,
         });
 
         let origin = Origin { edited_ts: None, ..self.origin(call, reset_ts) }.encode(0);
-        RunEnd { stage, input, origin, reserved_claims }
+        RunEnd { stage, input, origin, repair: 0, reserved_claims }
     }
 
     /// Begins an invocation: starts the record in `store`, checks it, and claims its idempotency
@@ -445,8 +489,12 @@ impl Consumer {
             Ok(None) => return Ok(None),
             Err(failure) => return Ok(Some(self.fail(call, failure))),
         };
+        let first = store.first_claim_of(&key);
         match store.claims.claim_declared(key) {
-            ClaimCheck::First => Ok(None),
+            ClaimCheck::First => {
+                store.note_claim(first);
+                Ok(None)
+            }
             ClaimCheck::Duplicate => Ok(Some(match store.calls.find_omitted() {
                 Some(failure) => self.fail(call, failure),
                 None => CallOutcome::Duplicate,
@@ -632,6 +680,7 @@ impl Consumer {
         call: &Call,
         result: Result<VerdictRef<'a>, Failure>,
     ) -> Result<CallOutcome<Writes<'a>>, Blocker> {
+        store.calls.end_refresh();
         if let Some(history) = store.calls.open() {
             if store.calls.awaited().is_some() {
                 if !history.is_stored() && store.state.bytes() > self.max_state_bytes {
@@ -755,6 +804,7 @@ impl Consumer {
             offset: call.at.offset,
             append_ts: call.append_ts,
             hops: call.hops,
+            lineage: call.lineage,
             record: call.dead_letter.as_deref().unwrap_or(&record),
             is_redriven: call.dead_letter.is_some(),
         };

@@ -122,6 +122,12 @@ impl Claims {
         }
     }
 
+    /// Returns whether a key is held, or committed and within the window at `now`.
+    pub(super) fn is_taken(&self, key: Fingerprint, now: Timestamp) -> bool {
+        self.in_flight.lock().claimant(key).is_some()
+            || self.window.as_ref().is_some_and(|window| window.get(key, now).is_some())
+    }
+
     /// Claims a key for a record, if the key is free.
     fn try_claim(&self, key: Fingerprint, by: Claimant, time: ClaimTime) -> ClaimLookup {
         let Some(window) = &self.window else { return ClaimLookup::Full };

@@ -258,6 +258,7 @@ impl Lane {
         self.store.state.set_revision(revision);
 
         self.apply_http_call_updates(result.http_calls);
+        self.confirm_call_starts(&result.call_starts);
         drop(claims);
 
         self.records_max = self.records_max.saturating_mul(2).min(self.context.run_records);

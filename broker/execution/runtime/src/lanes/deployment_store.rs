@@ -16,7 +16,8 @@ use logmill_state::internal::{CallHistory, CallPart, RecordPosition};
 use logmill_state::store::{DeploymentState, LaneState};
 
 use crate::Error;
-use crate::calls::pending::{OutgoingCall, PendingCalls};
+use crate::calls::outgoing::OutgoingCall;
+use crate::calls::pending::PendingCalls;
 use crate::lanes::claims::Claims;
 use crate::requests::tries::RequestTries;
 use swap::Swaps;

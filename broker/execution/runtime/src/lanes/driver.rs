@@ -123,7 +123,7 @@ impl LaneDriver {
             ends: db.views.watch(id.source),
             clock_gains: db.clock.gains(),
             delivery: Delivery::load(spec.policy.clone(), cursor, db.clock.now()),
-            source: SourceReader::new(db.reader.clone(), id.source),
+            source: SourceReader::new(&db.reader, id.source, spec.reads_lineages),
             redrives: RedriveInbox::new(channels.redrives),
             status: channels.status,
             stop: channels.stop,

@@ -12,7 +12,7 @@ use logmill_catalog::egress::access::HttpAccess;
 use logmill_model::{LaneId, PartitionId};
 use logmill_state::database::Database;
 use logmill_state::delivery::LaneDelivery as _;
-use logmill_state::internal::{CallHistory, RecordPosition};
+use logmill_state::internal::{CallHistory, CallStart, RecordPosition};
 use logmill_state::store::DiskReads;
 use logmill_state::views::Views;
 use tokio::sync::{Mutex, watch};
@@ -22,7 +22,8 @@ use super::Lane;
 use super::deployment_store::DeploymentStore;
 use super::run::HttpCallUpdate;
 use crate::StateError;
-use crate::calls::pending::{LaneInbox, OutgoingCall, PendingCalls};
+use crate::calls::outgoing::OutgoingCall;
+use crate::calls::pending::{LaneInbox, PendingCalls, StartChange};
 use crate::calls::sweep::ObsoleteHistory;
 use crate::limits::{
     CALLING_RECORDS_MAX, CALLING_RECORDS_RESUME, OBSOLETE_HISTORIES_DELAY,
@@ -36,14 +37,16 @@ use crate::limits::{
 pub(crate) struct HttpCallsLoader {
     /// The partitions that each lane reads. A lane's first partition identifies its state.
     lanes: Vec<Vec<PartitionId>>,
+    /// The number of the deployment's last repair; 0 if there was none. A repair restarts the lanes.
+    pub(super) last_repair: u64,
     /// Held while one lane loads the calls for all.
     loading: Mutex<()>,
     is_loaded: watch::Sender<bool>,
 }
 
 impl HttpCallsLoader {
-    pub(crate) fn new(lanes: Vec<Vec<PartitionId>>) -> Self {
-        Self { lanes, ..Self::default() }
+    pub(crate) fn new(lanes: Vec<Vec<PartitionId>>, last_repair: u64) -> Self {
+        Self { lanes, last_repair, ..Self::default() }
     }
 
     /// Waits until one of the lanes has loaded the HTTP calls.
@@ -70,7 +73,7 @@ impl HttpCallsLoader {
         for inputs in &self.lanes {
             let lane = inputs[0];
             let state = store.lane(lane);
-            for record in
+            for (record, start) in
                 inputs.iter().flat_map(|input| records_with_calls(&db.views, store, *input))
             {
                 // The lane reports a missing history when its record is due.
@@ -82,7 +85,11 @@ impl HttpCallsLoader {
                 let history = CallHistory::decode(&stored)?;
                 reserved.extend(history.reserved_claims.iter().map(|key| (*key, record)));
                 let since = history.awaited().map_or(now, |call| call.now.min(now));
-                awaited.extend(OutgoingCall::new(lane, &state, record, &history, since));
+                if let Some(mut call) = OutgoingCall::new(lane, &state, record, &history, since) {
+                    call.inherit(start);
+                    call.is_outdated = history.repair != self.last_repair;
+                    awaited.push(call);
+                }
                 tokio::task::coop::consume_budget().await;
             }
         }
@@ -94,16 +101,21 @@ impl HttpCallsLoader {
     }
 }
 
-/// Returns the parked records of a partition that have made HTTP calls.
+/// Returns the parked records of a partition that have made HTTP calls, each with whether the call
+/// that it awaits may have begun.
 fn records_with_calls(
     views: &Views,
     store: &DeploymentStore,
     partition: PartitionId,
-) -> Vec<RecordPosition> {
+) -> Vec<(RecordPosition, Option<CallStart>)> {
     let lane = LaneId { deployment: store.deployment(), source: partition };
     let Some(cursor) = views.cursor(lane) else { return Vec::new() };
     let records = cursor.parked_records.with_calls();
-    records.map(|(offset, _)| RecordPosition { partition, offset }).collect()
+    records
+        .map(|(offset, parked)| {
+            (RecordPosition { partition, offset }, parked.call_start.as_deref().copied())
+        })
+        .collect()
 }
 
 /// The state about HTTP calls that a lane keeps between its runs.
@@ -118,12 +130,23 @@ pub(super) struct LaneHttpCalls {
     /// Whether the lane reads no new records, because too many wait for HTTP calls, or because no
     /// further call is sent before a shutdown.
     pub(super) is_saturated: bool,
+    /// The [starts](super::call_starts) that the sender waits for.
+    pub(super) requested_starts: Vec<StartChange>,
+    /// When the lane next looks for calls that are stored as started, but wait.
+    pub(super) check_starts_at: Option<Instant>,
 }
 
 impl LaneHttpCalls {
     pub(super) fn new(calls: &PendingCalls, lane: PartitionId) -> Self {
         let inbox = calls.inbox(lane);
-        Self { inbox, obsolete: VecDeque::new(), delete_at: None, is_saturated: false }
+        Self {
+            inbox,
+            obsolete: VecDeque::new(),
+            delete_at: None,
+            is_saturated: false,
+            requested_starts: Vec::new(),
+            check_starts_at: None,
+        }
     }
 
     fn add_obsolete(&mut self, histories: impl IntoIterator<Item = ObsoleteHistory>) {
@@ -193,6 +216,7 @@ impl Lane {
                 driver.delivery.answer_call(record.offset, ticket);
             }
         }
+        self.http_calls.requested_starts = self.http_calls.inbox.requested_starts();
         let obsolete = self.http_calls.inbox.take_obsolete();
         self.http_calls.add_obsolete(obsolete);
     }
@@ -203,6 +227,9 @@ impl Lane {
     pub(super) fn apply_http_call_updates(&mut self, updates: Vec<HttpCallUpdate>) {
         for HttpCallUpdate { record, next, reserved, released, obsolete } in updates {
             self.store.claims.update_reserved(record, &reserved, &released);
+            if next.as_ref().is_some_and(|next| next.may_start) {
+                self.watch_call_starts();
+            }
             self.context.deployment_store.calls.replace(record, next);
             self.http_calls.add_obsolete(obsolete);
         }

@@ -25,6 +25,9 @@ impl Lane {
                 Some(Ok(())) => {
                     self.publish_revision();
                     self.http_calls.inbox.announce();
+                    if self.context.deployment_store.calls.has_any() {
+                        self.watch_call_starts();
+                    }
                     return Continue(());
                 }
                 // An accepted loss takes effect only after a restart.

@@ -40,10 +40,12 @@ use tokio_util::sync::CancellationToken;
 use super::blocker::Blocker;
 use super::breaker::{Circumstances, RunStreak};
 use super::call::{Call, CallOutcome, LaneContext, borrow};
+use super::lineages::LineageNeeds;
 use super::read::Batches;
 use super::store::{ReadError, RunStore, WriteSet};
 use super::traced::{TracedAttempt, continue_http_call, continued_request};
 use crate::calls::history::{OpenHistory, list_calls};
+use crate::calls::pending::StartChange;
 use crate::calls::sweep::ObsoleteHistory;
 use crate::modules::handler::Handler;
 use crate::modules::malformed;
@@ -62,6 +64,7 @@ pub(super) struct Run {
     /// The definition of each [topic that the module may write
     /// to](crate::modules::outputs::Grants::topics); `None` for one that does not exist.
     pub(super) topics: Vec<Option<Arc<TopicRecord>>>,
+    pub(super) lineages: Arc<LineageNeeds>,
     /// The module instance; `None` if there is none yet, or if the last one was lost.
     pub(super) handler: Option<Box<dyn Handler>>,
     /// Whether the lane's last invocation lost its instance. The lane then starts a new one instead
@@ -115,6 +118,8 @@ pub(super) struct RunResult {
     /// The changes to the deployment's pending HTTP calls and reserved idempotency keys that follow
     /// once the commit is durable, one for each handled record that has HTTP calls.
     pub(super) http_calls: Vec<HttpCallUpdate>,
+    /// The changes of whether calls may have begun, in a commit that no run has produced.
+    pub(super) call_starts: Vec<StartChange>,
     /// Whether a record has ended without committing the idempotency keys that it had reserved
     /// while it waited for an HTTP call, so that they become free.
     pub(super) frees_claims: bool,
@@ -249,6 +254,9 @@ impl Run {
             attempt.started = self.result.times.first_invocation.is_none().then(Instant::now);
 
             self.store.claims.set_arrival(self.arrival(call));
+            let reset_ts = self.deliveries[call.at.input].cursor().reset_ts;
+            self.store.descent =
+                self.lineages.has_any.then(|| self.context.descent(call, reset_ts));
             match self.context.prepare(&mut self.store, call, failure) {
                 Ok(None) => {
                     let hook = self.context.before_call.as_ref();
@@ -409,6 +417,12 @@ impl Run {
                 if let Some(calls) = self.store.calls.open() {
                     DeadLetter::set_calls(&mut dead_letter.record, &list_calls(calls.history()));
                 }
+                if let Some(descent) = self.store.descent.filter(|descent| !descent.has_old_keys)
+                    && self.lineages.dead_letters
+                {
+                    let again_ts = call.dead_letter.as_ref().map(|_| failed.last_failed_ts);
+                    dead_letter.record.headers.push(descent.dead_letter(again_ts).to_header());
+                }
                 self.write(call, &dead_letter);
                 Decision::DeadLettered(failure.reason)
             }
@@ -443,7 +457,12 @@ impl Run {
         };
 
         let Writes { outputs, requests, were_sent } = writes;
-        for (grant, write) in outputs {
+        for ((grant, write), number) in outputs.iter_mut().zip(0..) {
+            if let Some(descent) = &self.store.descent
+                && self.lineages.outputs[*grant]
+            {
+                write.descend_from(descent, number);
+            }
             let continued = trace.as_ref().and_then(|trace| write.with_default_header(trace));
             let write = continued.as_ref().unwrap_or(write);
             let topic = self.topics[*grant].as_ref().expect("a missing topic blocks the run");
@@ -459,6 +478,9 @@ impl Run {
         if !requests.is_empty() {
             let reset_ts = self.deliveries[call.at.input].cursor().reset_ts;
             self.context.origin(call, reset_ts).attach(requests);
+            if let Some(descent) = &self.store.descent {
+                self.context.attach_keys(descent, requests);
+            }
             let source = call.record.to_record();
             for request in requests {
                 let continued = continued_request(request, &source, traced);

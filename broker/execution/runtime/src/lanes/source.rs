@@ -14,11 +14,14 @@ use crate::{Error, StateError};
 pub(crate) struct SourceReader {
     reader: Reader,
     source: PartitionId,
+    /// Whether the records keep the headers with their lineages, which the lane must take from them.
+    pub(crate) has_lineages: bool,
 }
 
 impl SourceReader {
-    pub(super) fn new(reader: Reader, source: PartitionId) -> Self {
-        Self { reader, source }
+    pub(super) fn new(reader: &Reader, source: PartitionId, has_lineages: bool) -> Self {
+        let reader = if has_lineages { reader.with_lineages() } else { reader.clone() };
+        Self { reader, source, has_lineages }
     }
 
     /// Returns the first offset from which the source can be read without a loss. Retention has

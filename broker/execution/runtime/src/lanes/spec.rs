@@ -30,6 +30,9 @@ pub struct LaneSpec {
     pub policy: DeliveryPolicy,
     /// The dead-letter topic.
     pub dlq: TopicName,
+    /// Whether the lane reads the [lineages](logmill_model::Lineage) of its records, as that of a
+    /// module or a webhook does.
+    pub(crate) reads_lineages: bool,
     pub log: Arc<ModuleLog>,
     /// Receives a span for each attempt; `None` if tracing is disabled.
     pub tracer: Option<Arc<dyn Tracer>>,
@@ -57,6 +60,7 @@ impl LaneSpec {
             source,
             policy: DeliveryPolicy::new(delivery, seed(name, topic, source.index)),
             dlq: version.settings.dlq().cloned().unwrap_or_else(|| name.dead_letter_topic()),
+            reads_lineages: version.settings.queue().is_none() && !source.topic.is_internal(),
             log: Arc::clone(log),
             tracer: None,
         })

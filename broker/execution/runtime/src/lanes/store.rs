@@ -37,6 +37,7 @@ use super::stream::{StreamCall, StreamContext};
 use crate::lanes::claims::{Claims, HeldKeys};
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::limits::STATE_TABLE_IDLE_BYTES;
+use crate::requests::descent::Descent;
 use backend::StreamScope;
 use claims::ClaimBuffer;
 use read_ahead::UsedNames;
@@ -57,6 +58,12 @@ pub trait CallClaims: Send + 'static {
     /// Lets the current record claim again the keys that were committed for it when it became a
     /// dead letter with a pinned HTTP call.
     fn pass_own_claims(&mut self) {}
+
+    /// Returns whether a host has refused a call with this key, which derives from a claim. A replay
+    /// sends no such call.
+    fn is_used_up(&self, _call_key: Fingerprint) -> bool {
+        false
+    }
 
     /// Claims the idempotency key that the deployment's settings declare for the record.
     fn claim_declared(&mut self, key: Bytes) -> ClaimCheck;
@@ -104,6 +111,9 @@ pub struct Buffered<C> {
     pub state: StateBuffer,
     pub claims: C,
     pub calls: CallScope,
+    /// What the current invocation descends from; `None` if nothing that it causes can lead to an HTTP
+    /// request. The caller sets it before each invocation.
+    pub descent: Option<Descent>,
     /// The record key, clocks and tables of the current invocation; `None` unless the module is a
     /// stream module.
     stream: Option<StreamScope>,
@@ -273,6 +283,23 @@ impl<C: CallClaims> Buffered<C> {
         self.state.fire(&self.entry_key)
     }
 
+    /// Returns the fingerprint of a key that is about to be claimed, if it would be the invocation's
+    /// [first claim](Descent::first_claim).
+    #[inline]
+    pub(crate) fn first_claim_of(&self, key: &[u8]) -> Option<Fingerprint> {
+        let is_first = self.descent.as_ref()?.first_claim.is_none();
+        is_first.then(|| Fingerprint::from_key(key))
+    }
+
+    /// Notes that the invocation has got the key for which [`first_claim_of`](Self::first_claim_of)
+    /// has returned `claim`.
+    #[inline]
+    pub(crate) fn note_claim(&mut self, claim: Option<Fingerprint>) {
+        if let Some(descent) = &mut self.descent {
+            descent.first_claim = descent.first_claim.or(claim);
+        }
+    }
+
     /// Returns the error of the state read that has aborted an invocation.
     pub(crate) fn take_read_error(&mut self) -> ReadError {
         self.read_error.take().expect("only a failed read makes the state unavailable")
@@ -346,6 +373,13 @@ impl RunStore {
         }
     }
 
+    /// Stores that the key of a call which has just been refused is used up, whatever becomes of its
+    /// record. Call this after [`settle`](Self::settle). Returns the size of the change in bytes.
+    pub(crate) fn use_up_refused_key(&mut self) -> usize {
+        let key = self.calls.open().and_then(|open| open.refused_key());
+        key.map_or(0, |key| self.claims.use_up(key))
+    }
+
     /// Takes the changes of the run.
     pub(crate) fn take(&mut self) -> WriteSet {
         let (state, state_bytes) = self.state.take();
@@ -373,6 +407,7 @@ impl<C> Buffered<C> {
             state,
             claims,
             calls: CallScope::default(),
+            descent: None,
             stream: None,
             entry_key: Vec::new(),
             entry_value: Vec::new(),

@@ -302,11 +302,12 @@ impl Bench {
             policy: self.policy(),
             dlq: name("dead"),
             log: Arc::clone(&self.log),
+            reads_lineages: true,
             tracer: None,
         };
         self.db.keys.claims(LANE.deployment).unwrap().set_window(self.window_ms);
         let grants = Grants::new(&[OutputGrant { alias: None, topic: name("out") }]);
-        let call_rules = CallRules { access: Arc::clone(&grants.http), is_ordered_by_key: false };
+        let call_rules = CallRules { access: Arc::clone(&grants.http), ..CallRules::default() };
         let consumer = Consumer {
             inputs: inputs.iter().map(spec).collect(),
             stream,
@@ -331,9 +332,10 @@ impl Bench {
             instances: Arc::default(),
             deployment_store: Arc::clone(&self.deployment_store),
             activities: None,
-            calls_loader: Arc::new(http_calls::HttpCallsLoader::new(vec![
-                inputs.iter().map(|input| input.0.source).collect(),
-            ])),
+            calls_loader: Arc::new(http_calls::HttpCallsLoader::new(
+                vec![inputs.iter().map(|input| input.0.source).collect()],
+                0,
+            )),
         };
         let driver = |input: &(LaneId, &str)| {
             let cursor = self.db.views.cursor(input.0).unwrap();

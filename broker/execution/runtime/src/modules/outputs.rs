@@ -26,6 +26,7 @@ use logmill_state::schedule_ids::ScheduleIds;
 use logmill_wasm::Failure;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use crate::requests::descent::Descent;
 use crate::requests::origin::key_of;
 
 /// A record to write to a topic, which borrows its content. The owned form is [`RecordWrite`].
@@ -66,6 +67,11 @@ impl WriteRef<'_> {
             record.to_mut().headers.extend(self.controls.iter().map(Header::borrowed));
         }
         record
+    }
+
+    /// Gives the record the lineage of an attempt's output with this number.
+    pub(crate) fn descend_from(&mut self, descent: &Descent, number: u64) {
+        self.controls.push(descent.output(number, self.deliver_at).to_header());
     }
 
     /// Returns a copy of the write with one more `header`; `None` if it already has a header of

@@ -1,7 +1,7 @@
 //! Derives the seeds of a module's random numbers. They depend on the secret of the deployment, so
 //! that an attempt can be repeated but not predicted.
 
-use logmill_model::Timestamp;
+use logmill_model::{Lineage, Timestamp};
 use logmill_state::internal::DeploymentRecord;
 use logmill_wasm::Seed;
 use sha2::{Digest, Sha256};
@@ -26,6 +26,11 @@ impl SeedKey {
     /// `appended` is the record's append time.
     pub fn for_call(self, lane: u64, offset: u64, appended: Timestamp) -> Seed {
         Seed { key: self.0, nonce: [lane, offset, appended.0, 1] }
+    }
+
+    /// Extends a lineage by this deployment, which no later one of the same name equals.
+    pub(crate) fn extend(self, lineage: Lineage) -> Lineage {
+        lineage.step(&[b"deployment", &self.0])
     }
 
     /// Returns the seed for a module's `init` that sees the time `now`.

@@ -3,7 +3,8 @@
 //! In this file, a *call* is always an HTTP call, and a *try* is one transmission of its request.
 //! Calls share the rate, the concurrency and the per-host [*gates*](super::gate) of the
 //! deployment's other requests. Their tries cost no commit: the state of the retries is in memory,
-//! and starts over after a restart of the broker.
+//! and starts over after a restart of the broker. Only whether the first try of an unsafe call may
+//! have begun is [stored](crate::lanes::call_starts).
 
 use std::future::pending;
 use std::sync::Arc;
@@ -11,7 +12,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use logmill_model::{
-    Backoff, CallFailure, CallResponse, CallResult, HttpCall, HttpOutput, Timestamp,
+    Backoff, CallFailure, CallResponse, CallResult, FirstTry, HttpCall, HttpOutput, KeyPlace,
+    RepeatRule, Timestamp,
 };
 use logmill_state::clock::Clock;
 use logmill_state::delivery::AttemptResult;
@@ -29,7 +31,9 @@ use super::outcome::{Outcome, had_no_effect};
 use super::request_key::RequestKeys;
 use super::{BodyCut, HttpClient, HttpError, HttpResponse, Outbox, WAIT_MAX};
 use crate::StateError;
-use crate::calls::pending::{Choice, NextTry, OutgoingCall, PendingCalls, TakenCall, TryInFlight};
+use crate::calls::answer::{CallEnd, Tries};
+use crate::calls::outgoing::OutgoingCall;
+use crate::calls::pending::{Choice, NextTry, PendingCalls, TakenCall, TryInFlight};
 use crate::lanes::deployment_store::SendAlone;
 use crate::lanes::status::SharedStatus;
 use crate::limits::{CALL_RETRY_AFTER_MS_MAX, LANE_RETRY_WAIT, SENDER_KIB_MAX};
@@ -73,8 +77,7 @@ struct TryPermits {
 /// Whether a try has ended its call, or the call must be tried again.
 #[derive(Debug, PartialEq, Eq)]
 enum TryResult {
-    /// The call has this result, which its handler gets.
-    Final(CallResult),
+    Final(CallEnd),
     /// The call is to be tried again. If it has no tries left, it ends with this failure.
     Retry(CallFailure),
 }
@@ -116,13 +119,13 @@ impl CallSender {
         let calls = Arc::<PendingCalls>::default();
         let inbox = calls.inbox(call.lane);
         let OutgoingCall { record, ticket, .. } = call;
-        calls.replace(record, Some(call));
+        calls.replace(record, Some(OutgoingCall { stale_ts: None, ..call }));
         let sender = Self { calls: Arc::clone(&calls), status: SharedStatus::default(), ..self };
 
         let result = async {
             loop {
                 match calls.result(record, ticket) {
-                    Some(result) => return result,
+                    Some(answer) => return answer.end.into_result(),
                     None => inbox.wait().await,
                 }
             }
@@ -151,6 +154,10 @@ impl CallSender {
             }
             let now = self.clock.now();
             let Some(taken) = self.calls.take(&hosts, choice, now, unfinished) else { continue };
+            if let Some(end) = self.end_without_try(&taken, now) {
+                self.calls.answer(&taken, end);
+                continue;
+            }
             let admitted = gate.breaker().admit(now, taken.tries.tried_ts());
             if let Err(after_ms) = admitted {
                 self.calls.requeue(taken, now.plus_ms(after_ms));
@@ -159,6 +166,28 @@ impl CallSender {
             let sending = Arc::clone(self).send(Arc::clone(gate), taken, permits);
             logmill_task::spawn_expendable("HTTP call", sending);
         }
+    }
+
+    /// Returns the rule for repeating a call; `None` if it is safe, or its host has no rule.
+    fn rule(&self, call: &OutgoingCall) -> Option<&RepeatRule> {
+        self.requests.rule(&call.host).filter(|_| !call.is_safe)
+    }
+
+    /// Returns how an unsafe call ends if it must not be sent at `now`.
+    fn end_without_try(&self, taken: &TakenCall, now: Timestamp) -> Option<CallEnd> {
+        let TakenCall { call, tries, is_outdated, .. } = taken;
+        if call.is_safe {
+            return None;
+        }
+        let rule = self.rule(call);
+        if !tries.may_have_arrived && (*is_outdated || rule.is_none()) {
+            return Some(CallEnd::Withdrawn);
+        }
+        let mut reason = tries.forbids_repeat(rule, now)?;
+        if let Some((_, last)) = &tries.last {
+            reason = format!("{last}, and {reason}");
+        }
+        Some(CallEnd::Unrepeatable(CallFailure { reason, status: None, may_have_arrived: true }))
     }
 
     /// Waits until a call to one of these `hosts` is due and their circuit breaker would admit it.
@@ -237,14 +266,31 @@ impl CallSender {
             Ok((request, _)) => request,
             Err((_, reason)) => {
                 let may_have_arrived = tries.may_have_arrived;
-                return attempt.answer(Err(CallFailure { reason, status: None, may_have_arrived }));
+                return attempt.answer(CallEnd::Result(Err(CallFailure {
+                    reason,
+                    status: None,
+                    may_have_arrived,
+                })));
             }
         };
-        request.prepare_try(&self.keys.derive(call.key_material.as_bytes()));
+        let rule = self.rule(call);
+        let place = rule.map_or_else(KeyPlace::usual, RepeatRule::place);
+        // The stored key of an unsafe call replaces one that a later version has set.
+        if !(call.is_safe && request.has_key(&place)) {
+            request.set_key(&place, &self.keys.of_call(&call.key));
+        }
+        request.allow_for_upload();
         request.response_bytes_max = call.response_bytes_max;
         request.large_bodies = Some(Arc::clone(&self.large_bodies));
 
-        attempt.begin();
+        let this_try = rule.map(|rule| rule.first_try(self.clock.now()));
+        if let Some(first) = this_try.filter(|_| tries.first.is_none())
+            && rule != Some(&RepeatRule::Harmless)
+            && !self.calls.wait_for_start(&taken, first).await
+        {
+            return;
+        }
+        attempt.begin(this_try);
         permits.flow.spend_tokens();
         let sent_in = gate.begin();
         let result = self.outbox.send(&*self.client, request, &self.requests.masker).await;
@@ -259,14 +305,20 @@ impl CallSender {
 
         let summary =
             result.as_ref().map_or_else(|_| outcome.detail.clone(), HttpResponse::summary);
-        match classify(call, tries.may_have_arrived, result, outcome.detail) {
-            TryResult::Final(result) => attempt.answer(result),
-            TryResult::Retry(failure) if tries.count + 1 >= self.retries.max_tries => {
-                attempt.answer(Err(failure));
-            }
-            TryResult::Retry(failure) => {
-                attempt.retry(CallFailure { reason: summary, ..failure }, outcome.result, now);
-            }
+        if had_no_effect(&result) {
+            attempt.undo(tries);
+        }
+        let may_be_stale =
+            call.stale_ts.is_some_and(|ts| ts <= now || tries.count > 0 || tries.may_have_arrived);
+        let facts = TryFacts {
+            is_safe: call.is_safe,
+            rule,
+            was_uncertain: tries.may_have_arrived,
+            may_be_stale,
+        };
+        match facts.classify(result, outcome.detail) {
+            TryResult::Final(end) => attempt.answer(end),
+            TryResult::Retry(failure) => attempt.retry(failure, summary, outcome.result, now),
         }
     }
 }
@@ -280,34 +332,56 @@ struct UnfinishedTry<'a> {
 }
 
 impl UnfinishedTry<'_> {
-    /// Notes that the request may reach its receiver from now on.
-    fn begin(&mut self) {
-        if let Some(taken) = &mut self.taken {
-            taken.tries.may_have_arrived = true;
+    /// Notes that the request may reach its receiver from now on. `this_try` describes the try if the
+    /// call is unsafe.
+    fn begin(&mut self, this_try: Option<FirstTry>) {
+        if let Some(TakenCall { tries, .. }) = &mut self.taken {
+            tries.may_have_arrived = true;
+            tries.first = tries.first.or(this_try);
         }
     }
 
-    fn answer(mut self, result: CallResult) {
+    /// Notes that the try has had no effect, so that only those `before` it may have arrived.
+    fn undo(&mut self, before: &Tries) {
+        if let Some(taken) = &mut self.taken {
+            taken.tries = before.clone();
+        }
+    }
+
+    fn answer(mut self, end: CallEnd) {
         if let Some(taken) = self.taken.take() {
-            self.sender.calls.answer(&taken, result);
+            self.sender.calls.answer(&taken, end);
         }
     }
 
     /// Queues the call to be tried again after its backoff, or after the delay that the receiver
-    /// has requested if that is longer. The failure's reason must not quote the response.
-    fn retry(mut self, failure: CallFailure, result: AttemptResult, now: Timestamp) {
+    /// has requested if that is longer. Ends it with `failure` if it may have no further try.
+    /// `summary` describes the failure without quoting the response.
+    fn retry(
+        mut self,
+        failure: CallFailure,
+        summary: String,
+        result: AttemptResult,
+        now: Timestamp,
+    ) {
         let Some(mut taken) = self.taken.take() else { return };
-        let tries = &mut taken.tries;
-        tries.count += 1;
-        tries.may_have_arrived = failure.may_have_arrived;
-        tries.last = Some((now, failure.reason));
+        let CallSender { calls, retries, .. } = self.sender;
+        taken.tries.count += 1;
+        taken.tries.last = Some((now, summary));
+        let is_last = taken.tries.count >= retries.max_tries;
+        match self.sender.end_without_try(&taken, now) {
+            Some(end) => return calls.answer(&taken, end),
+            None if is_last => return calls.answer(&taken, CallEnd::Result(Err(failure))),
+            None => {}
+        }
 
+        let tries = &taken.tries;
         let jitter = mix(now.0, taken.call.record.offset.0, tries.count);
-        let mut wait_ms = self.sender.retries.backoff.wait_ms(tries.count, jitter);
+        let mut wait_ms = retries.backoff.wait_ms(tries.count, jitter);
         if let AttemptResult::Failed { after_ms: Some(requested_ms), .. } = result {
             wait_ms = wait_ms.max(requested_ms.min(CALL_RETRY_AFTER_MS_MAX));
         }
-        self.sender.calls.requeue(taken, now.plus_ms(wait_ms));
+        calls.requeue(taken, now.plus_ms(wait_ms));
     }
 }
 
@@ -326,48 +400,70 @@ fn read_request(call: &OutgoingCall) -> Result<HttpOutput, StateError> {
         .read(call.record, |key| Ok(call.state.get(key, &mut DiskReads::default())?))
 }
 
-/// Decides whether the `result` of a try ends its call. `was_uncertain` is whether an earlier try
-/// may have reached the receiver, and `detail` describes this try's result.
-fn classify(
-    call: &OutgoingCall,
+/// The facts about a try that decide what its result means.
+struct TryFacts<'a> {
+    is_safe: bool,
+    /// The rule for the host, if the call is unsafe.
+    rule: Option<&'a RepeatRule>,
+    /// Whether an earlier try may have reached the receiver.
     was_uncertain: bool,
-    result: Result<HttpResponse, HttpError>,
-    detail: String,
-) -> TryResult {
-    let may_have_arrived = was_uncertain || !had_no_effect(&result);
-    let Ok(response) = result else {
-        return TryResult::Retry(CallFailure { reason: detail, status: None, may_have_arrived });
-    };
-    let status = response.status;
-    let failure = |reason| CallFailure { reason, status: Some(status), may_have_arrived };
-    if response.is_temporary(was_uncertain) {
-        return TryResult::Retry(failure(detail));
-    }
+    /// Whether the request is old enough for its credentials to have expired.
+    may_be_stale: bool,
+}
 
-    // This rejection says nothing about the earlier try, so the handler must not conclude that the
-    // call has had no effect.
-    if CallResponse::is_rejection(status) && was_uncertain && !call.is_safe {
-        return TryResult::Final(Err(failure(format!(
-            "{detail}; an earlier try may have arrived"
-        ))));
-    }
-    match response.cut {
-        None => {}
-        Some(BodyCut::TooLarge) => {
-            return TryResult::Final(Err(failure(format!(
+impl TryFacts<'_> {
+    /// Decides whether the `result` of the try ends its call. `detail` describes that result.
+    fn classify(&self, result: Result<HttpResponse, HttpError>, detail: String) -> TryResult {
+        let Self { is_safe, rule, was_uncertain, may_be_stale } = *self;
+        let may_have_arrived = was_uncertain || !had_no_effect(&result);
+        let Ok(response) = result else {
+            return TryResult::Retry(CallFailure {
+                reason: detail,
+                status: None,
+                may_have_arrived,
+            });
+        };
+        let status = response.status;
+        let failure = |reason| CallFailure { reason, status: Some(status), may_have_arrived };
+        let failed = |reason| TryResult::Final(CallEnd::Result(Err(failure(reason))));
+        if response.is_temporary(was_uncertain) {
+            return TryResult::Retry(failure(detail));
+        }
+
+        // A host that reads keys answers a repeated request as it did the first, so its refusal is final.
+        let is_refused = rule.is_some_and(|rule| {
+            rule.is_refusal(status) && (!was_uncertain || matches!(rule, RepeatRule::Keyed { .. }))
+        });
+        if matches!(status, 401 | 403) && may_be_stale && !is_refused {
+            return TryResult::Final(CallEnd::Unauthorized(failure(detail)));
+        }
+        // Any other rejection says nothing about the earlier try, so the handler must not conclude that
+        // the call has had no effect.
+        if CallResponse::is_rejection(status) && was_uncertain && !is_safe && !is_refused {
+            return failed(format!("{detail}; an earlier try may have arrived"));
+        }
+        let result = match response.cut {
+            None => {
+                let headers = response.headers.iter();
+                let headers = headers
+                    .map(|(name, value)| (name.to_string(), value.as_bytes().to_vec().into()));
+                Ok(CallResponse { status, headers: headers.collect(), body: response.body })
+            }
+            Some(BodyCut::TooLarge) => Err(failure(format!(
                 "the response is too large: the responses of one record may have at most {} bytes together",
                 HttpCall::RESPONSE_BYTES_MAX
-            ))));
-        }
-        Some(BodyCut::Corrupt(_)) => return TryResult::Final(Err(failure(response.summary()))),
-        Some(BodyCut::TimedOut | BodyCut::Incomplete) => {
-            return TryResult::Retry(failure(response.summary()));
-        }
+            ))),
+            Some(BodyCut::Corrupt(_)) => Err(failure(response.summary())),
+            Some(BodyCut::TimedOut | BodyCut::Incomplete) => {
+                return TryResult::Retry(failure(response.summary()));
+            }
+        };
+        TryResult::Final(if is_refused {
+            CallEnd::Refused(result)
+        } else {
+            CallEnd::Result(result)
+        })
     }
-
-    let headers = response.headers.iter();
-    let headers = headers.map(|(name, value)| (name.to_string(), value.as_bytes().to_vec().into()));
-    TryResult::Final(Ok(CallResponse { status, headers: headers.collect(), body: response.body }))
 }
 
 #[cfg(test)]
@@ -383,10 +479,12 @@ mod tests {
     }
 
     fn next(is_safe: bool, was_uncertain: bool, result: Result<HttpResponse, HttpError>) -> Next {
-        let call = OutgoingCall { is_safe, ..OutgoingCall::example() };
-        match classify(&call, was_uncertain, result, String::new()) {
-            TryResult::Final(Ok(_)) => Next::Response,
-            TryResult::Final(Err(failure)) => Next::Failure(failure.may_have_arrived),
+        let facts = TryFacts { is_safe, rule: None, was_uncertain, may_be_stale: false };
+        match facts.classify(result, String::new()) {
+            TryResult::Final(end) => match end.into_result() {
+                Ok(_) => Next::Response,
+                Err(failure) => Next::Failure(failure.may_have_arrived),
+            },
             TryResult::Retry(failure) => Next::Retry(failure.may_have_arrived),
         }
     }
@@ -422,6 +520,27 @@ mod tests {
     }
 
     #[test]
+    fn a_refusal_is_final_if_the_host_reads_keys_and_old_credentials_are_refreshed() {
+        let end = |rule: &str, code, may_be_stale| {
+            let rule = rule.parse().unwrap();
+            let facts =
+                TryFacts { is_safe: false, rule: Some(&rule), was_uncertain: true, may_be_stale };
+            let TryResult::Final(end) = facts.classify(status(code), String::new()) else {
+                panic!("{code}")
+            };
+            end
+        };
+        assert!(matches!(end("own,1h", 402, true), CallEnd::Refused(Ok(_))));
+        assert!(matches!(end("own,1h,403", 403, true), CallEnd::Refused(Ok(_))));
+        assert!(matches!(end("harmless", 402, true), CallEnd::Result(Err(_))));
+        assert!(matches!(end("own,1h", 400, true), CallEnd::Result(Err(_))));
+        for code in [401, 403] {
+            assert!(matches!(end("own,1h", code, true), CallEnd::Unauthorized(_)));
+            assert!(matches!(end("own,1h", code, false), CallEnd::Result(Err(_))));
+        }
+    }
+
+    #[test]
     fn a_handler_never_gets_a_part_of_a_body() {
         for (cut, expected) in [
             (BodyCut::TimedOut, Next::Retry(true)),
@@ -437,7 +556,9 @@ mod tests {
     #[test]
     fn a_timeout_during_the_body_is_reported_as_a_timeout() {
         let response = HttpResponse { cut: Some(BodyCut::TimedOut), ..status(200).unwrap() };
-        let result = classify(&OutgoingCall::example(), false, Ok(response), String::new());
+        let facts =
+            TryFacts { is_safe: false, rule: None, was_uncertain: false, may_be_stale: false };
+        let result = facts.classify(Ok(response), String::new());
         let TryResult::Retry(CallFailure { reason, .. }) = result else { panic!("{result:?}") };
         assert!(reason.starts_with("request timed out while reading the body"), "{reason}");
     }

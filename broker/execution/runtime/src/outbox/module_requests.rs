@@ -12,7 +12,8 @@ use http::{HeaderMap, HeaderValue, Method};
 use logmill_catalog::egress::access::{HttpAccess, Rejected};
 use logmill_catalog::egress::url::host_of;
 use logmill_model::{
-    FailureReason, HttpGrants, HttpHeaderValue, HttpLimits, HttpOutput, Record, Secret,
+    FailureReason, HttpGrants, HttpHeaderValue, HttpLimits, HttpOutput, KeyPlace, Record,
+    RepeatRule, Secret,
 };
 
 use super::gate::{Gate, gate_name};
@@ -68,6 +69,16 @@ impl ModuleRequests {
 
     pub(super) fn gates(&self) -> impl ExactSizeIterator<Item = &Arc<Gate>> {
         self.gates.values()
+    }
+
+    /// Returns the rule for repeating the unsafe calls to `HOST:PORT`, if it has one.
+    pub(super) fn rule(&self, host: &str) -> Option<&RepeatRule> {
+        self.access.rule(host)
+    }
+
+    /// Returns where `HOST:PORT` reads the idempotency key of a request that has an effect.
+    pub(super) fn key_place(&self, host: &str) -> KeyPlace {
+        self.rule(host).map_or_else(KeyPlace::usual, RepeatRule::place)
     }
 
     /// Returns the granted hosts, as `HOST:PORT`, that share this gate.
@@ -157,10 +168,9 @@ mod tests {
 
     fn grants(secret: &str) -> HttpGrants {
         HttpGrants {
-            has_unapproved_hosts: false,
             hosts: vec!["a.com".to_owned()],
-            allow_private: false,
             secrets: vec![("token".to_owned(), secret.to_owned())],
+            ..HttpGrants::NONE
         }
     }
 

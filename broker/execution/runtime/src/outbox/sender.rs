@@ -13,8 +13,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_catalog::egress::access::Rejected;
+use logmill_catalog::egress::url::host_of;
 use logmill_model::{
-    DeploymentId, FailureReason, HttpLimits, HttpOutput, LaneId, Offset, PartitionId,
+    DeploymentId, FailureReason, HttpLimits, HttpOutput, KeyPlace, LaneId, Offset, PartitionId,
 };
 use logmill_state::clock::Clock;
 use logmill_state::database::Database;
@@ -493,7 +494,14 @@ impl Sender {
             }
             Requests::Module(requests, _) => requests.request(&record.record)?.0,
         };
-        request.prepare_try(id);
+        let place = match &self.requests {
+            Requests::Webhook(_) => KeyPlace::usual(),
+            Requests::Module(requests, _) => requests.key_place(&host_of(&request.url)),
+        };
+        if !request.has_key(&place) {
+            request.set_key(&place, id.as_bytes());
+        }
+        request.allow_for_upload();
         permit.spend_tokens();
         let sent_in = gate.begin();
 

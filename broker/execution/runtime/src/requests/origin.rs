@@ -1,8 +1,8 @@
 //! Identifies an HTTP request by its *origin*, which is the record that caused it. Performs no IO.
 //!
-//! A request's idempotency key is the first 128 bits of an HMAC-SHA256 of its origin, under the
-//! deployment's key. A retry has the same origin, even if a restored broker invokes the module
-//! again. Another record at the same offset has another append time, and so another origin.
+//! A repair finds a record's requests by their origin. It is also what their idempotency keys derive
+//! from, if the record [predates lineages](logmill_model::Envelope::has_lineage). Another record at
+//! the same offset has another append time, and so another origin.
 
 use bytes::Bytes;
 use logmill_model::{Header, HttpOutput, Offset, PartitionId, Record, Timestamp, TopicId};

@@ -110,7 +110,9 @@ impl<'a> Launcher<'a> {
         let lanes = group_inputs(planned, stream);
         let partitions =
             lanes.iter().map(|inputs| inputs.iter().map(|input| input.id.source).collect());
-        let calls_loader = Arc::new(HttpCallsLoader::new(partitions.collect()));
+        let last_repair =
+            db.views.replays().repairs_of(self.record.id).next_back().map_or(0, |(id, _)| id.0);
+        let calls_loader = Arc::new(HttpCallsLoader::new(partitions.collect(), last_repair));
         self.start_sweep(consumer, &lanes, &calls_loader);
 
         let instances = Arc::default();

@@ -233,6 +233,7 @@ fn attempts_are_encoded_as_the_interface_specifies() {
         at: Timestamp(5),
         hops: 0,
         depth: 0,
+        lineage: None,
     };
     let recorder = Recorder { timer: Some(timer), ..Recorder::new(3, Fake::new()) };
     let recorder = recorder.run(&mut guest(&format!("{first} {next} {next}"), limits()));

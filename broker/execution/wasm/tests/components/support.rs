@@ -160,8 +160,15 @@ impl Guest {
     pub(crate) fn fire(&mut self, state: SharedStateBackend) -> Result<Called, Failure> {
         let entry = Entry { name: "timeout".to_owned(), value: "order".into() };
         let domain = TimeDomain::Event;
-        let timer =
-            Timer { key: "key".into(), entry, domain, at: Timestamp(800), hops: 0, depth: 0 };
+        let timer = Timer {
+            key: "key".into(),
+            entry,
+            domain,
+            at: Timestamp(800),
+            hops: 0,
+            depth: 0,
+            lineage: None,
+        };
         let call = CallContext {
             now: Timestamp(2000),
             seed: Seed::fixed(42),

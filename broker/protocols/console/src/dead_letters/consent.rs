@@ -18,6 +18,8 @@ pub(super) struct Risks {
     has_duplicates: bool,
     /// Whether the user can choose what happens to the recorded HTTP calls.
     has_calls: bool,
+    /// Whether a call may have arrived that its host would not recognize again.
+    has_uncertain: bool,
 }
 
 impl Risks {
@@ -28,6 +30,7 @@ impl Risks {
             is_conflicting: reason == FailureReason::Conflicting.as_str(),
             has_duplicates,
             has_calls: reason == FailureReason::CallChanged.as_str(),
+            has_uncertain: reason == FailureReason::CallUncertain.as_str(),
         }
     }
 
@@ -35,7 +38,11 @@ impl Risks {
     pub(super) fn of_one(cause: &DeadLetter, calls: &[String], is_duplicate: bool) -> Self {
         let risks = Self::of(&cause.reason, is_duplicate);
         let has_pinned = calls.iter().any(|call| call.contains(DeadLetter::PINNED_LABEL));
-        Self { has_calls: risks.has_calls || has_pinned, ..risks }
+        Self {
+            has_calls: risks.has_calls || has_pinned,
+            has_uncertain: risks.has_uncertain || has_pinned,
+            ..risks
+        }
     }
 }
 
@@ -45,6 +52,7 @@ impl Risks {
 pub(super) struct Consent {
     conflicting: String,
     duplicates: String,
+    repeated: String,
     /// `keep` or `forget`, or empty for an ordinary redrive.
     calls: String,
 }
@@ -60,7 +68,7 @@ impl Consent {
     ) -> Result<ops::DlqRedrive, ErrorResponse> {
         let changed_calls = form::parse::<ChangedCalls>("choice of calls", &self.calls)?;
         let mut accept = BTreeSet::new();
-        for field in [&self.conflicting, &self.duplicates] {
+        for field in [&self.conflicting, &self.duplicates, &self.repeated] {
             accept.extend(form::parse::<RepairImpact>("impact", field)?);
         }
         if changed_calls == Some(ChangedCalls::Forget) {

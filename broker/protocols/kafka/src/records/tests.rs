@@ -20,6 +20,7 @@ fn envelope(batch: &RecordBatch) -> Envelope {
         crc: batch.crc(),
         rewritten: false,
         awaits_routing: false,
+        has_lineage: false,
         watermark: None,
         compression: Compression::None,
         hops: 0,

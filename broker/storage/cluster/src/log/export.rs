@@ -272,6 +272,7 @@ mod tests {
                 crc: 0,
                 rewritten: false,
                 awaits_routing: false,
+                has_lineage: false,
                 watermark: None,
                 compression: Compression::Zstd,
                 hops: 1,

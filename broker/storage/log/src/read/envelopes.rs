@@ -100,6 +100,7 @@ mod tests {
                 crc: batch.crc(),
                 rewritten: false,
                 awaits_routing: false,
+                has_lineage: false,
                 watermark: None,
                 compression: batch.compression(),
                 hops: 0,

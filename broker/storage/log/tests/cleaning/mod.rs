@@ -161,6 +161,7 @@ impl Broker {
                 crc: batch.crc(),
                 rewritten: false,
                 awaits_routing: false,
+                has_lineage: false,
                 watermark: None,
                 compression: batch.compression(),
                 hops: 0,

@@ -120,6 +120,7 @@ pub(crate) fn stored(
         crc: batch.crc(),
         rewritten: false,
         awaits_routing: false,
+        has_lineage: false,
         watermark: None,
         compression: batch.compression(),
         hops: 0,

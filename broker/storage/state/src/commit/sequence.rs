@@ -394,6 +394,8 @@ fn to_stored(
         crc: batch.crc(),
         rewritten,
         awaits_routing: append.awaits_routing,
+        // The flag would lengthen the row of each internal batch, of which a commit has several.
+        has_lineage: !partition.topic.is_internal(),
         watermark: append.watermark,
         compression: batch.compression(),
         hops: append.hops,

@@ -11,6 +11,9 @@
 //!
 //! It likewise omits the [removed dead letters](crate::maintenance::closed_letters), for every reader.
 //!
+//! **It hides the header with a record's [lineage](Lineage)**, except from those who
+//! [continue it](Reader::with_lineages).
+//!
 //! The views know the offsets of each aborted transaction as an *aborted range*. Maintenance
 //! forgets a range once its records are removed from the log. The same goes for an erasure. A read that
 //! overlaps with either is repeated.
@@ -19,7 +22,8 @@ use std::sync::Arc;
 
 use logmill_log::{Log, StoredBatch};
 use logmill_model::{
-    Compression, Envelope, Offset, PartitionId, Record, RecordBatch, StartPosition, Timestamp,
+    Compression, Envelope, Lineage, Offset, PartitionId, Record, RecordBatch, StartPosition,
+    Timestamp,
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -51,6 +55,7 @@ pub struct Reader {
     /// The budget for the memory of batches that are being read or are held by readers.
     pub(super) memory: Arc<ReadMemory>,
     pub(super) shows_erased: ShowErased,
+    pub(super) shows_lineages: bool,
 }
 
 impl Reader {
@@ -58,6 +63,13 @@ impl Reader {
     #[must_use]
     pub fn showing(&self, erased: ShowErased) -> Self {
         Self { shows_erased: erased, ..self.clone() }
+    }
+
+    /// Returns a reader that leaves the [header of a lineage](Lineage::HEADER) in its records. The
+    /// caller must pass it to no client or module.
+    #[must_use]
+    pub fn with_lineages(&self) -> Self {
+        Self { shows_lineages: true, ..self.clone() }
     }
 
     /// Reads about `bytes_max` bytes of committed batches, starting with the batch that contains
@@ -152,6 +164,9 @@ impl Reader {
             let Some(mut batches) = batches else { continue };
             if client_permits.is_some() {
                 self.cut_at_start(from, &mut batches)?;
+            }
+            if !self.shows_lineages {
+                batches.iter_mut().for_each(hide_lineages);
             }
             if let Some(batches) = self.without_erased(batches, finished_erasures).await? {
                 return Ok((self.without_removed_letters(batches).await?, permit));
@@ -367,6 +382,19 @@ impl Reader {
             }
         }
         Ok(Some(batches))
+    }
+}
+
+/// Removes the lineages from the records of a batch. Only the broker writes them, and it neither
+/// compresses a batch nor numbers it like a producer.
+fn hide_lineages(stored: &mut StoredBatch) {
+    let StoredBatch { partition, envelope, batch } = stored;
+    let is_produced = envelope.sequenced_by().is_some() && envelope.origin().is_none();
+    if (envelope.has_lineage && !is_produced || *partition == PartitionId::SCHEDULES)
+        && let Some(rest) = batch.plain().and_then(|plain| plain.without_control(Lineage::HEADER))
+    {
+        *envelope = Envelope { rewritten: envelope.rewritten, ..envelope.for_batch(&rest) };
+        *batch = rest;
     }
 }
 

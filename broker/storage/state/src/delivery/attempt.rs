@@ -103,6 +103,7 @@ fn count_failure(counts: &mut Counts, reason: FailureReason) {
         | FailureReason::Retracted
         | FailureReason::Hops
         | FailureReason::CallChanged
+        | FailureReason::CallUncertain
         | FailureReason::UnrecordedCall
         | FailureReason::ProbableDuplicate
         | FailureReason::Unlisted => {}

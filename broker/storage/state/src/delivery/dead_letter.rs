@@ -4,8 +4,8 @@
 //! An operator can *redrive* a dead letter, so that its deployment tries the record again.
 
 use logmill_model::{
-    DeadLetter, DeploymentName, Failure, ModuleDigest, Offset, Record, RecordSource, Timestamp,
-    TopicName,
+    DeadLetter, DeploymentName, Failure, Lineage, ModuleDigest, Offset, Record, RecordSource,
+    Timestamp, TopicName,
 };
 
 use crate::internal::{FailedAttempts, RecordWrite};
@@ -41,6 +41,7 @@ pub struct FailedRecord<'a> {
     pub append_ts: Option<Timestamp>,
     /// How many hops the record has taken, through modules, bindings or dead-lettering.
     pub hops: u8,
+    pub lineage: Option<Lineage>,
     /// The record as it was read. If it was redriven, this is its previous dead letter.
     pub record: &'a Record,
     /// Whether the record was read from its dead letter instead of its source partition.
@@ -61,7 +62,7 @@ impl DeadLetterOrigin<'_> {
         failed: &FailedAttempts,
     ) -> RecordWrite {
         let Self { deployment, version, digest, topic, topic_id, reset_ts, partition, dlq } = *self;
-        let FailedRecord { offset, append_ts, hops, record, is_redriven } = failed_record;
+        let FailedRecord { offset, append_ts, hops, lineage, record, is_redriven } = failed_record;
         let source = RecordSource { topic: topic.to_string(), partition, offset };
         let dead_letter = DeadLetter {
             attempts: failed.attempts,
@@ -70,6 +71,7 @@ impl DeadLetterOrigin<'_> {
             source_append_ts: append_ts,
             source_topic_id: topic_id,
             reset_ts,
+            lineage,
             ..DeadLetter::new(*reason, detail, source, deployment.as_str(), version, digest)
         };
         let record = if is_redriven {

@@ -29,6 +29,8 @@ pub struct RedriveCandidate {
     /// The operator's choice of what to do if the module no longer makes the same HTTP calls for
     /// the record as before.
     pub changed_calls: Option<ChangedCalls>,
+    /// Whether the operator consents to send calls again that their hosts may not recognize.
+    pub may_repeat_calls: bool,
 }
 
 /// The outcome of redriving a dead letter.
@@ -69,8 +71,15 @@ impl Delivery {
         is_open: impl Fn(RecordPosition) -> bool,
         now: Timestamp,
     ) -> RedriveOutcome {
-        let RedriveCandidate { source, position, since, is_edited, key, changed_calls } =
-            *candidate;
+        let RedriveCandidate {
+            source,
+            position,
+            since,
+            is_edited,
+            key,
+            changed_calls,
+            may_repeat_calls,
+        } = *candidate;
         if !is_open(position) {
             return RedriveOutcome::NotOpen;
         }
@@ -96,7 +105,16 @@ impl Delivery {
 
         let record = ParkedRecord::from(RecordInfo::new(key));
         let place = Some(Box::new(position));
-        self.park(source, ParkedRecord { place, changed_calls, redriven_ts: Some(now), ..record });
+        self.park(
+            source,
+            ParkedRecord {
+                place,
+                changed_calls,
+                may_repeat_calls,
+                redriven_ts: Some(now),
+                ..record
+            },
+        );
         RedriveOutcome::Accepted
     }
 }

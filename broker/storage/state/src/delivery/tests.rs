@@ -59,6 +59,7 @@ fn candidate(source: u64) -> RedriveCandidate {
         since: None,
         is_edited: false,
         changed_calls: None,
+        may_repeat_calls: false,
         key: 1,
     }
 }
@@ -480,6 +481,7 @@ impl World {
             since: None,
             is_edited: false,
             changed_calls: None,
+            may_repeat_calls: false,
             key,
         };
         let outcomes = self.delivery.redrive(&[candidate], |_| true, Timestamp::ZERO);

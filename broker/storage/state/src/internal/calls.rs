@@ -13,7 +13,9 @@
 //! which are written once.
 
 use bytes::{BufMut, Bytes};
-use logmill_model::{CallFailure, CallResponse, Error, Offset, Record, Timestamp, TopicName};
+use logmill_model::{
+    CallFailure, CallResponse, Error, FirstTry, Lineage, Offset, Record, Timestamp, TopicName,
+};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -32,9 +34,19 @@ const PART_KEY: u8 = 1;
 /// The HTTP calls that were made for one record or timer, without their bodies.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct CallHistory {
-    /// The text that identifies the record in the idempotency keys of its calls. Redriving or
-    /// editing its dead letter does not change it.
+    /// The text that identifies the record in the idempotency keys of its calls, if it has no
+    /// `lineage`. Redriving or editing its dead letter changes neither.
     pub origin: String,
+    /// The lineage from which those keys derive; `None` if the record predates lineages.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lineage: Option<Lineage>,
+    /// The earliest time at which any copy of the log can have sent these calls, or the later time at
+    /// which an operator has consented to repeat them.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub earliest: Timestamp,
+    /// The number of the deployment's last repair when the last call was made; 0 if there was none.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub repair: u64,
     /// Whether the record is waiting, being retried, dead-lettered or finished.
     pub stage: CallStage,
     /// The calls, in the order in which the handler has made them.
@@ -47,10 +59,14 @@ pub struct CallHistory {
     pub sent: u32,
     /// How many calls the current attempt has sent.
     pub sent_in_attempt: u32,
-    /// A number that is part of the idempotency keys of new calls. It rises when an unsafe call is
+    /// A number that is part of the idempotency keys of new calls. It rises when a refused call is
     /// discarded, since the receiver may have cached its response under the old key.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub generation: u32,
+    /// How often an operator has redriven the record with
+    /// [`ChangedCalls::Forget`](logmill_model::ChangedCalls::Forget), which changes every key.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub forgets: u32,
     /// Whether an operator has redriven the record with
     /// [`ChangedCalls::Keep`](logmill_model::ChangedCalls::Keep), to keep using the recorded calls
     /// although the module's requests have changed.
@@ -77,8 +93,28 @@ pub enum CallStage {
     Finished,
 }
 
+/// What the idempotency key of an unsafe call comes from. It never changes once the call is stored.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub enum CallKey {
+    /// The lineage or the origin of its history, with the call's name and generation.
+    #[default]
+    Record,
+    /// This hash of the record's first claim and the call's name.
+    Claim(Fingerprint),
+    /// The module has set this key itself.
+    Supplied(Bytes),
+}
+
+/// Whether a try of an unsafe call may have begun.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CallStart {
+    /// None has, or an operator has consented to repeat the call since.
+    Unstarted,
+    Since(FirstTry),
+}
+
 /// The description of one HTTP call in a [`CallHistory`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct StoredCall {
     /// The name that the module has given the call, which identifies it among the record's calls.
     pub name: String,
@@ -104,12 +140,26 @@ pub struct StoredCall {
     /// as [`CallPart::Rows`].
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub has_rows: bool,
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub key: CallKey,
+    /// Whether the call had begun when it last failed; `None` if that is not known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub start: Option<CallStart>,
+    /// Whether the host has refused the call with a status that its rule lists as final.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub is_refused: bool,
+    /// Whether this attempt has already sent the call with new credentials.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub is_refreshed: bool,
+    /// Whether this is a safe call that is made only to get new credentials for another one.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub is_for_refresh: bool,
     /// Whether the call is being sent, has a response or has failed.
     pub state: CallState,
 }
 
 /// The progress or the result of an HTTP call.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum CallState {
     /// The call is being sent, and has no result yet.
     Awaited {
@@ -127,10 +177,17 @@ pub enum CallState {
     Failed(CallFailure),
     /// The call has failed in an earlier attempt but may have arrived, so it must be sent again
     /// with the same idempotency key.
+    #[default]
     Unconfirmed,
     /// The call is a safe one from an earlier attempt, and will be made again. It is kept only to
-    /// preserve the time and the table rows that led to a later, pinned call.
+    /// preserve the time and the table rows that led to a later, pinned call. Only brokers before
+    /// format 33 have stored this.
     Outdated,
+    /// The host has rejected the call's credentials, and the handler runs again to get new ones.
+    Unauthorized(CallFailure),
+    /// The call may have arrived, and its host would not recognize it again. It is sent again only
+    /// with an operator's consent.
+    Unrepeatable(CallFailure),
 }
 
 impl StoredCall {
@@ -140,10 +197,27 @@ impl StoredCall {
         let may_have_had_effect = match &self.state {
             CallState::Awaited { .. } | CallState::Unconfirmed => true,
             CallState::Responded { status, .. } => !CallResponse::is_rejection(*status),
-            CallState::Failed(failure) => failure.may_have_arrived,
+            CallState::Failed(failure)
+            | CallState::Unauthorized(failure)
+            | CallState::Unrepeatable(failure) => failure.may_have_arrived,
             CallState::Outdated => false,
         };
         !self.is_safe && may_have_had_effect
+    }
+
+    /// Whether the call is pinned but has no response, so that the next attempt sends it again.
+    pub fn is_unconfirmed(&self) -> bool {
+        self.is_pinned() && !matches!(self.state, CallState::Responded { .. })
+    }
+
+    /// Returns the first try of a call that may have arrived; `None` if an operator has consented to
+    /// repeat it. If that try is unknown, it counts as begun when the call was made.
+    pub fn first_try(&self) -> Option<FirstTry> {
+        match self.start {
+            Some(CallStart::Unstarted) => None,
+            Some(CallStart::Since(first)) => Some(first),
+            None => Some(FirstTry::usual(self.now)),
+        }
     }
 }
 
@@ -228,6 +302,9 @@ pub struct StoredInput {
     pub append_ts: Option<Timestamp>,
     /// How many hops the record has taken, through modules, bindings or dead-lettering.
     pub hops: u8,
+    /// The record's lineage, unless it predates lineages.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lineage: Option<Lineage>,
 }
 
 /// The table rows that a handler has looked up: the key of each in the lane's state, and its value

@@ -29,7 +29,7 @@ use logmill_model::{
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
-use super::{Delay, Kind, PARTITION_BYTES, get_partition, put_partition};
+use super::{CallStart, Delay, Kind, PARTITION_BYTES, get_partition, put_partition};
 use crate::RevisionKey;
 
 const CURSOR: Kind = Kind(4, "cursor");
@@ -434,6 +434,12 @@ pub struct ParkedRecord {
     /// The operator's choice of what to do if the module no longer repeats the record's HTTP calls.
     /// It is set by a redrive, until the record's next run.
     pub changed_calls: Option<ChangedCalls>,
+    /// Whether an operator has consented to send calls again that their hosts may not recognize. It
+    /// is set by a redrive, until the record's next run.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub may_repeat_calls: bool,
+    /// Whether the call that the record awaits may have begun. Without this, it may have.
+    pub call_start: Option<Box<CallStart>>,
     /// When the record was redriven, if it was. It is a duplicate if its idempotency key was taken
     /// at that time.
     pub redriven_ts: Option<Timestamp>,
@@ -495,6 +501,8 @@ impl ParkedRecord {
             requeued: None,
             calls: None,
             changed_calls: None,
+            may_repeat_calls: false,
+            call_start: None,
             redriven_ts: None,
         }
     }

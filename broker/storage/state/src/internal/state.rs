@@ -23,8 +23,8 @@
 
 use bytes::{Buf, BufMut, Bytes};
 use logmill_model::{
-    BatchPacker, Due, Error, PartitionId, Record, RecordBatch, RecordParts, TimeDomain, Timestamp,
-    TopicId,
+    BatchPacker, Due, Error, Lineage, PartitionId, Record, RecordBatch, RecordParts, TimeDomain,
+    Timestamp, TopicId,
 };
 
 use super::{Kind, PARTITION_BYTES, get_partition, put_partition};
@@ -53,6 +53,8 @@ const KEY_END: [u8; 2] = [0x00, 0x01];
 const HAS_DUE: u8 = 1;
 const IS_EVENT_TIME: u8 = 2;
 const IS_TIMER: u8 = 4;
+/// The flag of a [`StoredEntry`] that is a timer with a lineage.
+const HAS_LINEAGE: u8 = 8;
 
 /// The clock by which an entry is due, and its due time. These pairs sort in the same order as the
 /// index.
@@ -324,9 +326,9 @@ fn unescape(mut bytes: &[u8]) -> Option<(Vec<u8>, &[u8])> {
 
 /// The stored value of an entry in a stream module's state, with its due time.
 ///
-/// The layout is a byte of flags (1: has a due time, 2: in event time, 4: is a timer); with a due
-/// time, that time as a u64; for a timer, its hops as a u8 and its depth as a u32; and then the
-/// module's value.
+/// The layout is a byte of flags (1: has a due time, 2: in event time, 4: is a timer, 8: has a
+/// lineage); with a due time, that time as a u64; for a timer, its hops as a u8, its depth as a u32
+/// and any lineage; and then the module's value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredEntry {
     /// The value that the module has stored.
@@ -339,29 +341,41 @@ pub struct StoredEntry {
     /// For a timer, the length of the chain of timers before it that each set the next one to a
     /// time that had already passed. It is limited, to end loops. It is 0 for other entries.
     pub depth: u32,
+    /// For a timer that can lead to an HTTP request, its lineage; `None` for other entries.
+    pub lineage: Option<Lineage>,
 }
 
 impl StoredEntry {
     /// Encodes this entry as a value for the lane's state.
     pub fn encode(&self) -> Bytes {
         let mut bytes = Vec::with_capacity(14 + self.value.len());
-        Self::put_head(&mut bytes, self.due, self.hops, self.depth);
+        Self::put_head(&mut bytes, self.due, self.hops, self.depth, self.lineage.as_ref());
         bytes.extend(&self.value[..]);
         bytes.into()
     }
 
     /// Appends the part of an encoded entry that precedes the module's value to `bytes`.
     #[inline]
-    pub fn put_head(bytes: &mut Vec<u8>, due: Option<Due>, hops: u8, depth: u32) {
+    pub fn put_head(
+        bytes: &mut Vec<u8>,
+        due: Option<Due>,
+        hops: u8,
+        depth: u32,
+        lineage: Option<&Lineage>,
+    ) {
         match due {
             None => bytes.put_u8(0),
             Some(Due { domain, at, is_timer }) => {
                 let clock = if domain == TimeDomain::Event { IS_EVENT_TIME } else { 0 };
-                bytes.put_u8(HAS_DUE | clock | if is_timer { IS_TIMER } else { 0 });
+                let timer = if lineage.is_some() { IS_TIMER | HAS_LINEAGE } else { IS_TIMER };
+                bytes.put_u8(HAS_DUE | clock | if is_timer { timer } else { 0 });
                 bytes.put_u64(at.0);
                 if is_timer {
                     bytes.put_u8(hops);
                     bytes.put_u32(depth);
+                    if let Some(lineage) = lineage {
+                        bytes.put_slice(&lineage.encode());
+                    }
                 }
             }
         }
@@ -377,16 +391,27 @@ impl StoredEntry {
         Ok(bytes)
     }
 
+    /// Returns the lineage of an encoded entry, if that is a timer with this due time.
+    pub fn lineage_of(mut bytes: &[u8], due: Due) -> Option<Lineage> {
+        EntryHead::take(&mut bytes).filter(|head| head.due == Some(due))?.lineage
+    }
+
+    /// Returns whether two encoded entries are the same for their module, which sees no lineage.
+    pub fn are_alike(one: &Bytes, other: &Bytes) -> bool {
+        let visible = |bytes| Some(Self { lineage: None, ..Self::decode(bytes).ok()? });
+        visible(one).is_some_and(|one| Some(one) == visible(other))
+    }
+
     /// Decodes an entry, without copying the module's value.
     ///
     /// # Errors
     /// [`Error::Layout`] if the entry is truncated.
     pub fn decode(bytes: &Bytes) -> Result<Self, Error> {
         let mut rest = &bytes[..];
-        let EntryHead { due, hops, depth } =
+        let EntryHead { due, hops, depth, lineage } =
             EntryHead::take(&mut rest).ok_or_else(|| STATE.bad("truncated entry"))?;
         let value = bytes.slice(bytes.len() - rest.len()..);
-        Ok(Self { value, due, hops, depth })
+        Ok(Self { value, due, hops, depth, lineage })
     }
 }
 
@@ -396,6 +421,7 @@ struct EntryHead {
     due: Option<Due>,
     hops: u8,
     depth: u32,
+    lineage: Option<Lineage>,
 }
 
 impl EntryHead {
@@ -416,6 +442,9 @@ impl EntryHead {
         if is_timer {
             head.hops = bytes.try_get_u8().ok()?;
             head.depth = bytes.try_get_u32().ok()?;
+        }
+        if flags & HAS_LINEAGE != 0 {
+            head.lineage = Lineage::decode(bytes.split_off(..Lineage::BYTES)?);
         }
         Some(head)
     }
@@ -463,8 +492,9 @@ mod tests {
         assert_eq!(row, b"\xfa\0\0\0\0\0\0\0\x11k");
         assert_eq!(StateKey::decode(&row), Some(StateKey::Row { table: TopicId(17), key: b"k" }));
         let due = Due { domain: TimeDomain::Event, at: Timestamp(5), is_timer: true };
-        let timer = StoredEntry { value: "v".into(), due: Some(due), hops: 2, depth: 3 };
-        let plain = StoredEntry { value: "v".into(), due: None, hops: 0, depth: 0 };
+        let timer =
+            StoredEntry { value: "v".into(), due: Some(due), hops: 2, depth: 3, lineage: None };
+        let plain = StoredEntry { value: "v".into(), due: None, hops: 0, depth: 0, lineage: None };
         for (entry, bytes) in
             [(&timer, &b"\x07\0\0\0\0\0\0\0\x05\x02\0\0\0\x03v"[..]), (&plain, b"\0v")]
         {

@@ -368,6 +368,7 @@ impl<'a> Child<'a> {
                 crc: 0,
                 rewritten: false,
                 awaits_routing: false,
+                has_lineage: false,
                 watermark: None,
                 compression: Compression::None,
                 hops: 0,

@@ -75,7 +75,10 @@ fn key(number: u8) -> Bytes {
 /// An entry that is due at `at`.
 fn value(at: u64) -> Option<Bytes> {
     let due = Some(Due { domain: TimeDomain::Event, at: Timestamp(at), is_timer: false });
-    Some(StoredEntry { value: at.to_string().into(), due, hops: 0, depth: 0 }.encode())
+    Some(
+        StoredEntry { value: at.to_string().into(), due, hops: 0, depth: 0, lineage: None }
+            .encode(),
+    )
 }
 
 fn deployment(record: Option<DeploymentRecord>) -> [Record; 1] {

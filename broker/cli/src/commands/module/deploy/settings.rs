@@ -8,7 +8,7 @@ use logmill_build::project::settings::{
 use logmill_build::values::parse_unrouted;
 use logmill_model::{
     DeploymentName, DeploymentPatch, InapplicableSetting, ModuleDigest, ModuleLimits, OutputGrant,
-    TopicName, Unrouted, World,
+    RepeatRule, TopicName, Unrouted, World,
 };
 use logmill_wire::DeployRequest;
 
@@ -50,6 +50,13 @@ pub(crate) struct Flags {
     /// read when the version starts. Consumers only
     #[arg(long, value_name = "K=env:V|file:P", value_parser = parse_assignment)]
     secret: Vec<(String, String)>,
+    /// Whether a host may get an unsafe call again that may have arrived; may be repeated. A host without
+    /// a rule gets no unsafe call. Consumers only
+    ///
+    /// RULE is header:NAME,DURATION or json:FIELD,DURATION if the host reads an idempotency key there and
+    /// remembers it that long, own,DURATION if the module puts a key into the URL or body, harmless, or never
+    #[arg(long, value_name = "HOST=RULE", value_parser = parse_repeat_rule)]
+    http_repeat: Vec<(String, RepeatRule)>,
     #[command(flatten)]
     http: HttpSettings,
     #[command(flatten)]
@@ -132,6 +139,7 @@ impl Flags {
             allow_http: given(flags.allow_http),
             allow_private: flags.allow_private.then_some(true),
             secrets: given(flags.secret),
+            http_repeat: given(flags.http_repeat),
             ..DeploymentPatch::default()
         };
         self.consumer.copy_to(&mut patch);
@@ -140,6 +148,12 @@ impl Flags {
         self.limits.copy_to(&mut patch);
         Ok(patch)
     }
+}
+
+/// Parses `HOST=RULE`.
+fn parse_repeat_rule(text: &str) -> Result<(String, RepeatRule), String> {
+    let (host, rule) = text.split_once('=').ok_or("expected HOST=RULE")?;
+    Ok((host.to_owned(), rule.parse().map_err(|error: logmill_model::Error| error.to_string())?))
 }
 
 /// Returns the values of a repeatable flag, or `None` if it was not given.

@@ -293,7 +293,7 @@ logmill_model::open_enum! {
         SkippedCorrections = "skipped-corrections",
         /// A redrive processes a record although it, or another with its idempotency key, may have had effects.
         ProbableDuplicates = "probable-duplicates",
-        /// A redrive forgets the HTTP calls that a record has sent, so their effects may be repeated.
+        /// A redrive sends HTTP calls again that their hosts will not recognize, so their effects may be repeated.
         RepeatedCalls = "repeated-calls",
     }
 }

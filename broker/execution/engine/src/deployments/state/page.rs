@@ -205,7 +205,7 @@ mod tests {
     const TIMER: Due = Due { domain: TimeDomain::Event, at: Timestamp(5), is_timer: true };
 
     fn entry(key: &[u8], name: &str, due: Option<Due>) -> (Vec<u8>, Bytes) {
-        let entry = StoredEntry { value: "v".into(), due, hops: 0, depth: 0 };
+        let entry = StoredEntry { value: "v".into(), due, hops: 0, depth: 0, lineage: None };
         (StateKey::entry(key, name), entry.encode())
     }
 

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use logmill_catalog::Catalog;
 use logmill_model::limits::CALL_OUTPUT_BYTES_MAX;
 use logmill_model::{
-    DeploymentName, Message, PlainBatch, RecordIndex, RecordRef, Timestamp, TopicName,
+    DeploymentName, Lineage, Message, PlainBatch, RecordIndex, RecordRef, Timestamp, TopicName,
 };
 use logmill_runtime::Error;
 use logmill_runtime::modules::active_version::Router;
@@ -143,7 +143,9 @@ impl Route<'_> {
         let name = &router.deployment;
         let now = self.now;
         let index = record.offset_delta;
-        let record = record.to_record(self.records.bytes());
+        let mut record = record.to_record(self.records.bytes());
+        // Only the record of a delay or a cron entry has one.
+        let lineage = Lineage::take_from(&mut record);
         let message = router_message(self.topic.clone(), self.partition, record);
         // The record has no offset yet, so a counter makes its random numbers unique.
         let number = active.calls.fetch_add(1, Ordering::Relaxed);
@@ -163,8 +165,10 @@ impl Route<'_> {
 
         outputs.sources.clear();
         outputs.sources.push(self.produced(index));
-        for write in &writes {
-            self.add(write, name, index, outputs)?;
+        for (mut write, number) in writes.into_iter().zip(0_u64..) {
+            let step = [b"router", name.as_str().as_bytes(), &number.to_be_bytes()];
+            write.record.headers.extend(lineage.map(|lineage| lineage.step(&step).to_header()));
+            self.add(&write, name, index, outputs)?;
         }
         check_output_size(name, index, outputs)
     }

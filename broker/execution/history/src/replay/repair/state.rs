@@ -14,7 +14,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use itertools::{Either, Itertools as _};
 use logmill_model::{Clocks, Csn, LaneId, Offset, Timestamp};
-use logmill_state::internal::StateKey;
+use logmill_state::internal::{StateKey, StoredEntry};
 use logmill_state::store::{
     DeploymentState, DiskReads, LaneState, copy_before, cost, scratch_state,
 };
@@ -54,6 +54,18 @@ struct KeyValues {
     key: Bytes,
     live: Option<Bytes>,
     repaired: Option<Bytes>,
+}
+
+impl KeyValues {
+    /// Whether the two values differ in more than the lineage of a timer, which a replay cannot repeat.
+    fn differ(&self) -> bool {
+        let are_alike = |(live, repaired)| {
+            matches!(StateKey::decode(&self.key), Some(StateKey::Entry { .. }))
+                && StoredEntry::are_alike(live, repaired)
+        };
+        self.live != self.repaired
+            && !self.live.as_ref().zip(self.repaired.as_ref()).is_some_and(are_alike)
+    }
 }
 
 impl LiveStateLoader {
@@ -125,7 +137,7 @@ impl StateComparison {
         let next_candidates = scratch_state(&job.db);
         let candidates = self.candidates.replace(Arc::clone(&next_candidates));
         let mut differing = read_both(&self.live, &repaired, candidates.as_deref())
-            .filter_ok(|values| values.live != values.repaired)
+            .filter_ok(KeyValues::differ)
             .peekable();
         while differing.peek().is_some() {
             job.check_running()?;

@@ -37,10 +37,11 @@ use logmill_model::{
     BatchBuilder, CallResponse, Clocks, FailureReason, HttpCall, LaneId, LogLevel, Offset, Record,
     RecordView as _, Timer, Timestamp, VerdictRef,
 };
-use logmill_runtime::calls::history::OpenHistory;
+use logmill_runtime::calls::history::{OpenHistory, Redriven};
 use logmill_runtime::lanes::blocker::Blocker;
 use logmill_runtime::lanes::call::{Call, CallOutcome, Consumer};
 use logmill_runtime::modules::outputs::Writes;
+use logmill_runtime::requests::descent::Descent;
 use logmill_state::database::Database;
 use logmill_state::delivery::AttemptResult;
 use logmill_state::internal::{
@@ -78,6 +79,8 @@ pub(super) struct CallDriver {
     pub(super) state: PrivateState,
     /// The replay that the driver belongs to, or `None` in a module test.
     replay: Option<ReplayContext>,
+    /// When the repair was created, if this is one whose effects can lead to HTTP requests.
+    repaired_ts: Option<Timestamp>,
     /// The responses to HTTP calls in a module test.
     pub(super) test_responses: TestResponses,
     /// The HTTP call that must be sent before the current attempt can continue. It is sent between
@@ -286,7 +289,11 @@ impl CallDriver {
             state.store.set_layout(&job.db.views, consumer.spec().source);
             unfinished = SpillMap::new(&job.db);
         }
+        let repair = replay.as_ref().filter(|ReplayContext { db, record, .. }| {
+            record.mode == ReplayMode::Repair && consumer.leads_to_requests(&db.views.catalog())
+        });
         Self {
+            repaired_ts: repair.map(|repair| repair.record.created_ts),
             consumer,
             state,
             replay,
@@ -400,6 +407,11 @@ impl CallDriver {
                 Some(Action::Fail(failure)) => Some(Failure::clone(failure)),
                 _ => None,
             };
+            // What a repair writes in place of the original must not have the original's keys.
+            self.state.store.descent = self.repaired_ts.map(|repaired_ts| Descent {
+                has_old_keys: false,
+                ..self.consumer.descent(&current.call, Some(repaired_ts))
+            });
             let prepared =
                 self.consumer.prepare(&mut self.state.store, &current.call, forced_failure);
             match prepared.map_err(Error::blocked)? {
@@ -689,6 +701,7 @@ impl CallDriver {
         let mut history = open.after_call(awaited.stored.clone());
         history.origin =
             self.consumer.run_end(call, Decision::Done, self.reset_ts(), Vec::new()).origin;
+        history.lineage = self.state.store.descent.map(|descent| descent.lineage);
         let unanswered = UnansweredCall { key, record, history, request: request.clone() };
         // After a conflict, the handler runs again as a duplicate, and may not need the call.
         if !self.state.store.claims.detect_conflict(ClaimLookup::AllKeys)? {
@@ -773,7 +786,7 @@ impl CallDriver {
         let history = self.store_test_history(decision)?;
         let call = &mut self.current.as_mut().expect("an attempt has begun").call;
         if decision.runs_again() {
-            call.history = Some(Arc::new(OpenHistory::next_attempt(history, None)));
+            call.history = Some(Arc::new(OpenHistory::next_attempt(history, Redriven::default())));
         } else {
             let position = self.consumer.position(call.at);
             self.state
@@ -1040,6 +1053,10 @@ impl CallDriver {
             let mut origin = self.consumer.origin(self.call(), self.reset_ts());
             origin.edited_ts = Some(record.created_ts);
             origin.attach(&mut outcome.outputs);
+            if let Some(descent) = self.state.store.descent {
+                let descent = Descent { first_claim: None, ..descent };
+                self.consumer.attach_keys(&descent, &mut outcome.outputs);
+            }
         }
     }
 
@@ -1066,8 +1083,9 @@ impl CallDriver {
         }
 
         if is_last {
-            let dead_letter =
-                self.consumer.dead_letter(self.call(), &failure, &failed, self.reset_ts());
+            let lineage = self.state.store.descent.map(|descent| descent.lineage);
+            let call = Call { lineage, ..self.call().clone() };
+            let dead_letter = self.consumer.dead_letter(&call, &failure, &failed, self.reset_ts());
             outcome.decision = Decision::DeadLettered(reason);
             outcome.timer_value = self.timer_value();
             outcome.dead_letter = Some(Box::new(dead_letter));

@@ -39,6 +39,8 @@ struct Record {
     sent: Vec<String>,
     /// The time that the last run saw before each call, and at its end.
     times: Vec<u64>,
+    /// How the next call that is sent ends, if not with a result.
+    next_end: Option<CallEnd>,
 }
 
 impl Record {
@@ -54,23 +56,31 @@ impl Record {
                     state: CallState::Awaited { is_resent: true },
                     ..self.open.history.calls[index].clone()
                 },
-                Lookup::New => StoredCall {
-                    name: call.name.clone(),
-                    line: call.request.line(),
-                    host: String::new(),
-                    is_safe: call.is_safe,
-                    digest: digest(&call.request),
-                    request_bytes: 0,
-                    generation: 0,
-                    now,
-                    has_rows: false,
-                    state: CallState::Awaited { is_resent: false },
-                },
+                Lookup::Refresh(_) => self.open.refreshed().unwrap(),
+                Lookup::New => {
+                    let (name, is_for_refresh) = self.open.stored_name(call.name.clone());
+                    StoredCall {
+                        name,
+                        line: call.request.line(),
+                        is_safe: call.is_safe,
+                        digest: digest(&call.request),
+                        now,
+                        is_for_refresh,
+                        state: CallState::Awaited { is_resent: false },
+                        ..StoredCall::default()
+                    }
+                }
             };
             let waiting = self.open.after_call(awaited);
-            self.sent.push(key_material(&waiting, waiting.awaited().unwrap()));
+            let KeySource::Origin(key) = key_source(&waiting, waiting.awaited().unwrap()) else {
+                panic!("the record has no lineage")
+            };
+            self.sent.push(key);
             self.now += 1;
-            self.open = OpenHistory::resume(waiting, result.clone());
+            self.open = match self.next_end.take() {
+                Some(end) => OpenHistory::resume(waiting, Answer { end, first_try: None }),
+                None => OpenHistory::resume(waiting, result.clone()),
+            };
             return self.attempt(calls, result);
         }
         self.times.push(self.open.visible_time(Timestamp(self.now)).0);
@@ -80,12 +90,18 @@ impl Record {
     /// Fails the attempt, and begins the next one 100 ms later.
     fn retry(&mut self) {
         self.now += 100;
-        self.open = OpenHistory::next_attempt(self.open.after_attempt(CallStage::Retrying), None);
+        self.open = OpenHistory::next_attempt(
+            self.open.after_attempt(CallStage::Retrying),
+            Redriven::default(),
+        );
     }
 
     fn redrive(&mut self, choice: Option<ChangedCalls>) {
         let stage = CallStage::DeadLetter("dlq".parse().unwrap());
-        self.open = OpenHistory::next_attempt(self.open.after_attempt(stage), choice);
+        self.open = OpenHistory::next_attempt(
+            self.open.after_attempt(stage),
+            Redriven { choice, consent_ts: None },
+        );
     }
 }
 
@@ -117,17 +133,51 @@ fn a_retry_reuses_the_results_up_to_the_last_pinned_call_and_makes_later_calls_w
 }
 
 #[test]
-fn after_a_401_a_retry_makes_the_safe_calls_again_but_not_the_pinned_one() {
+fn a_refresh_makes_the_safe_calls_again_and_then_leaves_only_the_original_results() {
     let mut record = Record::default();
-    let calls = [call("token", "", true), charge("5"), call("receipt", "", true)];
+    let calls = [call("token", "", true), charge("5"), call("receipt", "", false)];
     record.attempt(&calls[..2], &status(200)).unwrap();
     record.open.repeated.clear();
-    record.attempt(&calls, &status(401)).unwrap();
-    record.retry();
+    record.next_end = failure(true).err().map(CallEnd::Unauthorized);
     record.attempt(&calls, &status(200)).unwrap();
 
     let names = record.sent.iter().map(|key| key.rsplit('/').next().unwrap());
-    assert_eq!(names.collect_vec(), ["token", "charge", "receipt", "token", "receipt"]);
+    assert_eq!(
+        names.collect_vec(),
+        ["token", "charge", "receipt", "token (for new credentials)", "receipt"]
+    );
+    assert_eq!(record.sent[2], record.sent[4]);
+    assert_eq!(record.times[..3], [0, 1, 2]);
+    assert_eq!(record.open.history.calls.len(), 3);
+}
+
+#[test]
+fn a_withdrawn_call_may_change_and_keeps_its_key() {
+    let mut record = Record::default();
+    record.attempt(&[price()], &status(200)).unwrap();
+    let state = CallState::Awaited { is_resent: false };
+    let wrong = StoredCall { name: "charge".to_owned(), state, ..StoredCall::default() };
+    let waiting = record.open.after_call(wrong);
+    let key = key_source(&waiting, waiting.awaited().unwrap());
+    record.open = OpenHistory::resume(waiting, Answer { end: CallEnd::Withdrawn, first_try: None });
+    record.attempt(&[price(), charge("6")], &status(200)).unwrap();
+    assert_eq!(record.sent.len(), 3);
+    assert_eq!(KeySource::Origin(record.sent[2].clone()), key);
+}
+
+#[test]
+fn a_call_that_its_host_has_forgotten_needs_consent() {
+    let next_end = failure(true).err().map(CallEnd::Unrepeatable);
+    let mut record = Record { next_end, ..Record::default() };
+    assert_eq!(record.attempt(&[charge("5")], &status(200)), Err(CallRejected::Unrepeatable(0)));
+
+    let rule = RepeatRule::assumed();
+    let needs =
+        |history: &CallHistory, now| needs_consent(history, |_| Some(&rule), Timestamp(now));
+    let failed = record.open.after_attempt(CallStage::Retrying);
+    assert!(!needs(&failed, 1_000) && needs(&failed, 90_000_000));
+    let consented = Redriven { choice: None, consent_ts: Some(Timestamp(90_000_000)) };
+    assert!(!needs(OpenHistory::next_attempt(failed, consented).history(), 90_000_000));
 }
 
 #[test]
@@ -140,10 +190,10 @@ fn a_repair_accepts_a_changed_unsafe_call_even_if_it_was_rejected() {
 }
 
 #[test]
-fn a_call_that_may_have_arrived_keeps_its_key_and_one_that_has_certainly_failed_gets_a_new_one() {
-    for (result, keeps_key) in
-        [(failure(true), true), (failure(false), false), (status(402), false)]
-    {
+fn a_call_gets_a_new_key_only_after_a_refusal() {
+    let kept =
+        [failure(true), failure(false)].into_iter().chain([400, 401, 403, 409, 422].map(status));
+    for (result, keeps_key) in kept.map(|result| (result, true)).chain([(status(402), false)]) {
         let mut record = retried(&result);
         record.attempt(&[charge("5")], &status(200)).unwrap();
         assert_eq!(record.sent.len(), 2);

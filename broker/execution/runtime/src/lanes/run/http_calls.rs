@@ -7,21 +7,22 @@
 
 use std::sync::Arc;
 
-use logmill_model::{CommitClass, DeadLetter, EncodedRecord, Error};
+use logmill_model::{CommitClass, DeadLetter, EncodedRecord, Error, RepeatRule};
 use logmill_state::delivery::{InputOffset, LaneDelivery as _};
 use logmill_state::fingerprints::Fingerprint;
 use logmill_state::internal::{
-    CallHistory, CallPart, CallStage, ParkedCalls, ParkedRecord, RecordPosition, StoredInput,
+    CallHistory, CallPart, CallStage, CallStart, ParkedCalls, ParkedRecord, RecordPosition,
+    StoredInput,
 };
 use logmill_wire::Decision;
 
 use super::Run;
-use crate::calls::history::OpenHistory;
-use crate::calls::pending::OutgoingCall;
+use crate::calls::history::{OpenHistory, Redriven};
+use crate::calls::outgoing::OutgoingCall;
 use crate::calls::sweep::ObsoleteHistory;
 use crate::lanes::call::Call;
 use crate::lanes::http_calls::is_at_http_call_limit;
-use crate::lanes::store::ReadError;
+use crate::lanes::store::{ReadError, RunEnd};
 
 /// The changes outside the lane's state that follow from one invocation with HTTP calls, once its
 /// commit is durable.
@@ -42,7 +43,7 @@ impl Run {
     /// history.
     pub(super) fn invocation_from_history(&mut self, at: InputOffset) -> Result<Call, ReadError> {
         let position = self.context.position(at);
-        let StoredInput { record, append_ts, hops } =
+        let StoredInput { record, append_ts, hops, lineage } =
             CallPart::Input.read(position, |key| self.store.state.get(key))?;
         let is_redriven = self.deliveries[at.input]
             .parked_record(at.offset)
@@ -58,6 +59,7 @@ impl Run {
             hops,
             record,
             append_ts,
+            lineage,
             dead_letter,
             now,
             failed: None,
@@ -87,7 +89,13 @@ impl Run {
                 let result = self.context.deployment_store.calls.result(position, ticket);
                 OpenHistory::resume(history, result.ok_or_else(|| missing("a result is gone"))?)
             }
-            (_, Some(history)) => OpenHistory::next_attempt(history, parked.changed_calls),
+            (_, Some(history)) => {
+                let consent_ts = parked.may_repeat_calls.then_some(self.order.now);
+                OpenHistory::next_attempt(
+                    history,
+                    Redriven { choice: parked.changed_calls, consent_ts },
+                )
+            }
         };
         Ok(Some(Arc::new(open)))
     }
@@ -98,9 +106,11 @@ impl Run {
         let record = self.context.position(call.at);
         let claims = self.store.settle_reserved_claims(decision);
         let bytes = claims.bytes + self.store.settle(decision, self.result.decisions.as_mut());
+        let bytes = bytes + self.store.use_up_refused_key();
 
         let reset_ts = self.deliveries[call.at.input].cursor().reset_ts;
         let end = self.context.run_end(call, decision, reset_ts, claims.reserved.clone());
+        let end = RunEnd { repair: self.context.calls_loader.last_repair, ..end };
         let (history, history_bytes) = match self.store.store_history(end) {
             Ok(stored) => stored,
             Err(error) => {
@@ -120,18 +130,37 @@ impl Run {
 
         let lane = self.context.spec().source;
         let state = self.context.deployment_store.lane(lane);
+        let next = OutgoingCall::new(lane, &state, record, &history, call.now);
+        let next = next.map(|next| self.store_start(call, next));
         let is_finished = history.stage == CallStage::Finished;
         // The next record may be a resend of this one, which must find the keys free.
         self.result.frees_claims |= claims.are_given_up;
         self.order.is_over |= claims.are_given_up;
         self.result.http_calls.push(HttpCallUpdate {
             record,
-            next: OutgoingCall::new(lane, &state, record, &history, call.now),
+            next,
             reserved: claims.reserved,
             released: claims.released,
             obsolete: is_finished.then(|| ObsoleteHistory::new(record, &history.encode())),
         });
         bytes + history_bytes
+    }
+
+    /// Stores with the parked record whether its `next` call [may have
+    /// begun](crate::lanes::call_starts), if that matters to its host.
+    fn store_start(&mut self, call: &Call, mut next: OutgoingCall) -> OutgoingCall {
+        let rule = self.context.call_rules.access.rule(&next.host).filter(|_| !next.is_safe);
+        let start = match (next.tries.first, rule) {
+            (Some(first), _) => CallStart::Since(first),
+            (None, Some(RepeatRule::Never)) => CallStart::Unstarted,
+            (None, Some(rule @ RepeatRule::Keyed { .. })) => {
+                CallStart::Since(rule.first_try(call.now))
+            }
+            (None, Some(RepeatRule::Harmless) | None) => return next,
+        };
+        self.deliveries[call.at.input].set_call_start(call.at.offset, next.ticket, start);
+        next.may_start = start != CallStart::Unstarted;
+        next
     }
 
     /// Whether so many records wait for HTTP calls that no new record or timer may be handled.

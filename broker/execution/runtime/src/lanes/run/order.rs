@@ -228,7 +228,8 @@ impl Run {
         let Some((_, record)) = open.take_from(offset).filter(|(found, _)| *found == offset) else {
             return Ok(None);
         };
-        let call = Call::new(at, &open.envelope, record, self.order.now);
+        let mut call = Call::new(at, &open.envelope, record, self.order.now);
+        self.lineages.read(&self.context, &mut call, &open.envelope);
         Ok(Some(if parked.place.is_some() { call.into_redriven() } else { call }))
     }
 
@@ -298,6 +299,7 @@ impl Run {
 
         let at = InputOffset { input, offset };
         let call = next.insert(Call::new(at, &open.envelope, record, self.order.now));
+        self.lineages.read(&self.context, call, &open.envelope);
         self.context.set_clocks(call, clocks.unwrap_or_default());
 
         let admission = if self.is_suspect(at) {

@@ -12,8 +12,8 @@ use itertools::Itertools;
 use logmill_log::StoredBatch;
 use logmill_model::limits::ENTRY_KEY_BYTES_MAX;
 use logmill_model::{
-    BatchBuilder, Clocks, EventTime, LogLevel, Offset, PartitionId, RecordParts, RecordView, Timer,
-    Timestamp,
+    BatchBuilder, Clocks, EventTime, HeaderRef, Lineage, LogLevel, Offset, PartitionId,
+    RecordParts, RecordView, Timer, Timestamp,
 };
 use logmill_state::delivery::{
     Delivery, LaneDelivery as _, Settlement, align_keys, ordering_key, take_freed_keys,
@@ -349,9 +349,12 @@ impl Run {
 
         if timer.is_some() {
             let mut record = RecordParts::from(&call.record);
-            // Only another attempt needs the value.
+            let lineage = call.lineage.as_ref().map(Lineage::encode);
+            // Only another attempt needs the value and the lineage.
             if *settlement == Settlement::Final {
                 record.value = None;
+            } else if let Some(lineage) = &lineage {
+                record.headers.push(HeaderRef::new(Lineage::HEADER, lineage));
             }
             self.budget.bytes += BatchBuilder::encoded_bytes(&record);
             self.result.has_failed_timers |= record.value.is_some();

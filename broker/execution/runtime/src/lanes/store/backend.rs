@@ -228,7 +228,13 @@ impl<C: CallClaims> StateBackend for Buffered<C> {
 
     fn claim(&mut self, key: &[u8]) -> Result<Claim, StateLimitExceeded> {
         let record_key = self.scope.as_ref().and_then(|scope| scope.as_ref().ok().copied());
-        self.claims.claim(prefixed(self.key_topic.as_ref(), record_key, key).into_owned().into())
+        let key = prefixed(self.key_topic.as_ref(), record_key, key).into_owned();
+        let first = self.first_claim_of(&key);
+        let claim = self.claims.claim(key.into())?;
+        if matches!(claim, Claim::First) {
+            self.note_claim(first);
+        }
+        Ok(claim)
     }
 
     fn get_entry(&mut self, name: &str) -> Result<Option<&[u8]>, StateError> {
@@ -246,8 +252,18 @@ impl<C: CallClaims> StateBackend for Buffered<C> {
             Some(due) => (call.hops, timer_depth(call, name, due)?),
             None => (0, 0),
         };
+        // A timer that is set again for the same time, as a window's is, remains the same timer.
+        let lineage =
+            self.descent.as_ref().zip(due.filter(|due| due.is_timer)).map(|(descent, due)| {
+                let stored = self
+                    .state
+                    .table
+                    .value(slot)
+                    .and_then(|entry| StoredEntry::lineage_of(entry, due));
+                stored.unwrap_or_else(|| descent.timer(name, due.at))
+            });
         self.entry_value.clear();
-        StoredEntry::put_head(&mut self.entry_value, due, hops, depth);
+        StoredEntry::put_head(&mut self.entry_value, due, hops, depth, lineage.as_ref());
         self.entry_value.extend_from_slice(value);
         self.state.table.set(slot, Some(&self.entry_value));
         self.checked(Ok(()))

@@ -121,6 +121,14 @@ impl ClaimBuffer {
         self.held.keep()
     }
 
+    /// Adds the key of a refused call to the run's commit as a claim, which outlasts the host's memory
+    /// of it. No record is its claimant, so no repair frees it. Returns its size in bytes.
+    pub(super) fn use_up(&mut self, call_key: Fingerprint) -> usize {
+        let nobody = RecordPosition { offset: RecordSource::NO_OFFSET, ..self.record };
+        self.held.try_claim_fingerprint(call_key, nobody, self.time.now.into());
+        self.held.keep()
+    }
+
     /// Adds the results of the current invocation's claims to the last of the `decisions`, so that
     /// a replay can repeat them.
     pub(super) fn record_results(&self, decisions: &mut DecisionsRecord) {
@@ -168,6 +176,10 @@ impl CallClaims for ClaimBuffer {
 
     fn pass_own_claims(&mut self) {
         self.passes_own_claims = true;
+    }
+
+    fn is_used_up(&self, call_key: Fingerprint) -> bool {
+        self.claims.is_taken(call_key, self.time.now)
     }
 
     fn claim_declared(&mut self, key: Bytes) -> ClaimCheck {

@@ -285,11 +285,11 @@ impl Window {
 
 /// Converts a stored entry with its state key to a timer; `None` if the entry is not a timer.
 pub fn to_timer(entry_key: &[u8], stored: StoredEntry) -> Option<Timer> {
-    let StoredEntry { value, due, hops, depth } = stored;
+    let StoredEntry { value, due, hops, depth, lineage } = stored;
     let Due { domain, at, .. } = due.filter(|due| due.is_timer)?;
     let StateKey::Entry { key, name } = StateKey::decode(entry_key)? else { return None };
     let entry = Entry { name: name.to_owned(), value };
-    Some(Timer { key: key.into(), entry, domain, at, hops, depth })
+    Some(Timer { key: key.into(), entry, domain, at, hops, depth, lineage })
 }
 
 /// Returns the earlier of two index keys by time, record key and name, counting only those that are

@@ -18,20 +18,23 @@ use bytes::Bytes;
 use logmill_catalog::egress::access::HttpAccess;
 use logmill_catalog::egress::url::host_of;
 use logmill_model::limits::{DETAIL_BYTES_MAX, VALUE_BYTES_MAX};
-use logmill_model::{CallResult, Failure, FailureReason, HttpCall, HttpOutput, Timestamp};
+use logmill_model::{
+    CallResult, Failure, FailureReason, HttpCall, HttpOutput, RepeatRule, Timestamp,
+};
 use logmill_state::fingerprints::Fingerprint;
 use logmill_state::internal::{
-    CallHistory, CallPart, CallStage, CallState, RecordPosition, StoredCall, StoredInput,
+    CallHistory, CallKey, CallPart, CallStage, CallState, RecordPosition, StoredCall, StoredInput,
     StoredRows,
 };
 use logmill_wasm::{CallProgress, StateError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::Buffered;
 use super::state::{ReadError, StateBuffer};
+use super::{Buffered, CallClaims};
 use crate::calls::history::{self, CallRejected, Lookup, OpenHistory, describe_change, digest};
 use crate::limits::CALL_LINE_BYTES_MAX;
+use crate::requests::key_place::supplied_key;
 
 /// The settings of a deployment that govern its HTTP calls.
 #[derive(Debug, Default)]
@@ -41,6 +44,8 @@ pub struct CallRules {
     /// Whether the lane handles other keys while a record waits for a call. If so, a handler may
     /// not make a call after reading state that all keys share.
     pub(crate) is_ordered_by_key: bool,
+    /// How long the deployment's claims last, in milliseconds.
+    pub(crate) claim_window_ms: u64,
 }
 
 /// The HTTP calls of a handler's current invocation. It is reused, so an invocation without calls
@@ -103,6 +108,8 @@ pub struct RunEnd {
     /// The value for [`CallHistory::origin`], from which the idempotency keys of the calls are
     /// derived. A history that already has one keeps it.
     pub origin: String,
+    /// The value for [`CallHistory::repair`].
+    pub repair: u64,
     /// The idempotency keys that the record has claimed, and that stay reserved for it while it
     /// waits, so that its duplicates are skipped.
     pub reserved_claims: Vec<Fingerprint>,
@@ -149,6 +156,20 @@ impl CallScope {
         self.invocation.as_mut()?.awaited.as_mut()?.request.as_mut()
     }
 
+    /// Sends the rejected call again as it is, if a [refresh](crate::calls::refresh) has ended without
+    /// reaching it. Nothing else of that invocation may take effect.
+    pub(crate) fn end_refresh(&mut self) {
+        if let Some(CallingInvocation { open, awaited: awaited @ None, .. }) =
+            self.invocation.as_deref_mut()
+        {
+            *awaited = open.refreshed().map(|stored| AwaitedCall {
+                stored,
+                request: None,
+                rows: Vec::new(),
+            });
+        }
+    }
+
     /// Describes a pinned call that has got its recorded response although it has changed.
     pub fn changed(&self) -> Option<&str> {
         self.invocation.as_ref()?.changed.as_deref()
@@ -192,7 +213,19 @@ fn describe_sent(sent: &StoredCall, how: &str) -> String {
     format!("the call {:?} ({}) was sent, but {how}", sent.name, sent.line)
 }
 
-impl<C> Buffered<C> {
+/// Builds the failure for a call that may have arrived, and must not be sent again.
+fn call_uncertain(sent: &StoredCall) -> Failure {
+    let CallState::Unrepeatable(why) = &sent.state else {
+        unreachable!("the call was rejected for this state")
+    };
+    let detail = format!(
+        "the call {:?} ({}) may have arrived, and is not sent again: {}\ncheck with its receiver, and then purge this dead letter, or redrive it with `--accept repeated-calls`",
+        sent.name, sent.line, why.reason
+    );
+    failure(FailureReason::CallUncertain, detail)
+}
+
+impl<C: CallClaims> Buffered<C> {
     /// Handles a handler's `http.fetch`. Returns the stored result if the call has one. Otherwise
     /// notes the call as the one to send, and returns `pending`. Fails the attempt if the call is
     /// invalid or conflicts with a pinned one.
@@ -213,6 +246,7 @@ impl<C> Buffered<C> {
             Ok(Lookup::Stored(index)) => self.reuse(&mut invocation, index, &call),
             Ok(Lookup::Resend(index)) => self.resend(&mut invocation, index, call),
             Ok(Lookup::New) => self.new_call(&mut invocation, call),
+            Ok(Lookup::Refresh(index)) => self.refresh(&mut invocation, index, call),
             Err(rejected) => Err(self.explain(&invocation, &call, &rejected)),
         };
         // A first call that is rejected leaves no history.
@@ -271,6 +305,58 @@ impl<C> Buffered<C> {
         Ok(CallProgress::Pending)
     }
 
+    /// Notes the rejected call with this index as the call to send: its stored request, with the
+    /// headers of `call`. Headers that are meant for another host are not taken.
+    fn refresh(
+        &mut self,
+        invocation: &mut CallingInvocation,
+        index: usize,
+        call: HttpCall,
+    ) -> Result<CallProgress, StateError> {
+        let rejected = &invocation.open.history().calls[index];
+        let mut request = None;
+        if self.validate(&call)? == rejected.host {
+            let sent: HttpOutput =
+                self.read_part(&invocation.open, CallPart::Request(&rejected.name))?;
+            request = Some(HttpOutput { headers: call.request.headers, ..sent });
+        }
+        let stored = invocation.open.refreshed().expect("the invocation belongs to a refresh");
+        invocation.awaited = Some(AwaitedCall { stored, request, rows: Vec::new() });
+        Ok(CallProgress::Pending)
+    }
+
+    /// Chooses what the idempotency key of a new unsafe call to `host` comes from. Fails the attempt if
+    /// the deployment has no rule for that host, or if the request has no place for the key.
+    fn choose_key(
+        &self,
+        history: &CallHistory,
+        call: &HttpCall,
+        host: &str,
+    ) -> Result<CallKey, StateError> {
+        let HttpCall { name, request, .. } = call;
+        let CallRules { access, claim_window_ms, .. } = &*self.calls.rules;
+        let Some(rule) = access.rule(host) else {
+            let host = host.strip_suffix(":443").unwrap_or(host);
+            let detail = format!(
+                "the call {name:?} may have an effect, and the broker does not know if it may repeat it after a timeout; deploy with --http-repeat {host}=RULE (`http_repeat` in logmill.toml), or mark the call as safe\nRULE is {}",
+                RepeatRule::CHOICES
+            );
+            return Err(failure(FailureReason::NotGranted, detail).into());
+        };
+        let supplied = supplied_key(request, &rule.place());
+        if let Some(key) = supplied.map_err(|why| invalid_call(format!("call {name:?}: {why}")))? {
+            return Ok(CallKey::Supplied(key));
+        }
+
+        // Each refusal has used up one key, also if it was that of an earlier record with this claim.
+        let mut keys = (0..=u32::MAX).map_while(|refusals| {
+            let numbers = [history.forgets, refusals].map(u32::to_be_bytes);
+            let parts = [b"call", name.as_bytes(), numbers.as_flattened()];
+            self.descent.as_ref()?.claimed_key(Some(rule), *claim_window_ms, &parts)
+        });
+        Ok(keys.find(|key| !self.claims.is_used_up(*key)).map_or(CallKey::Record, CallKey::Claim))
+    }
+
     /// Checks a call's request against the grants and the size limits. Returns its receiver, as
     /// `HOST:PORT`.
     fn validate(&self, call: &HttpCall) -> Result<String, StateError> {
@@ -301,7 +387,13 @@ impl<C> Buffered<C> {
         call: HttpCall,
     ) -> Result<CallProgress, StateError> {
         let host = self.validate(&call)?;
+        let key = if call.is_safe {
+            CallKey::Record
+        } else {
+            self.choose_key(invocation.open.history(), &call, &host)?
+        };
         let HttpCall { name, request, is_safe } = call;
+        let (name, is_for_refresh) = invocation.open.stored_name(name);
         let rows = self.rows_before_call(invocation, &name)?;
 
         let mut line = request.line_without_query();
@@ -314,10 +406,12 @@ impl<C> Buffered<C> {
             is_safe,
             digest: digest(&request),
             request_bytes: u32::try_from(request.body.len()).unwrap_or(u32::MAX),
-            generation: 0,
             now: invocation.open.visible_time(now),
             has_rows: !rows.is_empty(),
+            key,
+            is_for_refresh,
             state: CallState::Awaited { is_resent: false },
+            ..StoredCall::default()
         };
         invocation.awaited = Some(AwaitedCall { stored, request: Some(request), rows });
         Ok(CallProgress::Pending)
@@ -372,6 +466,7 @@ impl<C> Buffered<C> {
                     format!("the handler now makes the unsafe call {:?} without it", call.name);
                 call_changed(&calls[index], &how, RESTORE_ADVICE).into()
             }
+            CallRejected::Unrepeatable(index) => call_uncertain(&calls[index]).into(),
             _ => invalid_call(rejected.to_string()),
         }
     }
@@ -387,7 +482,9 @@ impl<C> Buffered<C> {
         let request: HttpOutput = self.read_part(open, CallPart::Request(&sent.name))?;
         Ok(format!("has changed: {}", describe_change(&request, &now.request)))
     }
+}
 
+impl<C> Buffered<C> {
     /// Notes that the invocation looks up the table row with this state key. Returns whether it
     /// must see the [stored](Self::stored_row) value instead of the current one.
     #[inline]
@@ -458,7 +555,12 @@ impl<C> Buffered<C> {
         after.reserved_claims = end.reserved_claims;
         if after.origin.is_empty() {
             after.origin = end.origin;
+            if let Some(descent) = &self.descent {
+                after.lineage = (!descent.has_old_keys).then_some(descent.lineage);
+                after.earliest = descent.lineage.earliest;
+            }
         }
+        after.repair = end.repair;
 
         // The stored history may also be that of an earlier pass over the same offset.
         let mut writer = HistoryWriter { state: &mut self.state, record, bytes: 0 };

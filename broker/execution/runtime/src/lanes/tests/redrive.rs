@@ -97,6 +97,7 @@ fn candidate((dead_letter, at): (&Record, u64)) -> RedriveCandidate {
         since: Some(Timestamp::ZERO),
         is_edited: false,
         changed_calls: None,
+        may_repeat_calls: false,
         key: key_hash(dead_letter.key.as_deref(), source),
     }
 }

@@ -5,7 +5,7 @@
 //! no longer have it.
 
 use logmill_log::StoredBatch;
-use logmill_model::{DeadLetter, Envelope, Offset, PartitionId, Record, Timestamp};
+use logmill_model::{DeadLetter, Envelope, Lineage, Offset, PartitionId, Record, Timestamp};
 use logmill_state::delivery::Delivery;
 use logmill_state::internal::RecordPosition;
 
@@ -28,6 +28,8 @@ pub(super) struct BatchCache {
 pub(super) struct DecodedBatch {
     partition: PartitionId,
     pub(super) envelope: Envelope,
+    /// Whether the records are delivered with their lineages, as those of a webhook are.
+    has_lineages: bool,
     /// The records with their offsets, in ascending order.
     pub(super) records: Vec<(Offset, Record)>,
     /// Whether the batch is [large](logmill_model::RecordBatch::is_large), so that it must not stay
@@ -44,6 +46,7 @@ pub(super) struct StoredRecord {
     /// The number of hops that the record has taken through modules, bindings and dead-lettering.
     /// For a redriven record, this excludes the hop that its last dead letter added.
     pub(super) hops: u8,
+    pub(super) lineage: Option<Lineage>,
     pub(super) is_redriven: bool,
 }
 
@@ -57,7 +60,13 @@ impl DecodedBatch {
         let Some(stored) = source.batch_at(position).await? else { return Ok(None) };
         let StoredBatch { partition, envelope, .. } = stored;
         let records = decode(&stored)?;
-        Ok(Some(Self { partition, envelope, records, is_large: stored.batch.is_large() }))
+        Ok(Some(Self {
+            partition,
+            envelope,
+            has_lineages: source.has_lineages,
+            records,
+            is_large: stored.batch.is_large(),
+        }))
     }
 
     fn covers(&self, position: RecordPosition) -> bool {
@@ -72,17 +81,32 @@ impl DecodedBatch {
     /// Returns the records at or after `from`, each as it is delivered in its first attempt.
     pub(super) fn new_records(&self, from: Offset) -> impl Iterator<Item = QueuedRecord> {
         let Envelope { append_ts, hops, .. } = self.envelope;
-        self.records_from(from).iter().map(move |(offset, record)| QueuedRecord {
-            offset: *offset,
-            append_ts,
-            attempt: 1,
-            first_failed_ts: None,
-            tried_ts: None,
-            edited_ts: None,
-            redriven_from: None,
-            hops,
-            record: record.clone(),
+        self.records_from(from).iter().map(move |(offset, record)| {
+            let (record, lineage) = self.split_lineage(*offset, record);
+            QueuedRecord {
+                offset: *offset,
+                append_ts,
+                attempt: 1,
+                first_failed_ts: None,
+                tried_ts: None,
+                edited_ts: None,
+                redriven_from: None,
+                hops,
+                lineage,
+                record,
+            }
         })
+    }
+
+    /// Returns a copy of the record at `offset` without the header of its lineage, and that lineage.
+    fn split_lineage(&self, offset: Offset, record: &Record) -> (Record, Option<Lineage>) {
+        let mut record = record.clone();
+        if !self.has_lineages {
+            return (record, None);
+        }
+        let lineage = Lineage::take_from(&mut record)
+            .or_else(|| Lineage::of_root(self.partition, &self.envelope, offset, record.create_ts));
+        (record, lineage)
     }
 
     /// Returns the record at exactly `offset`, unless compaction has removed it.
@@ -134,17 +158,20 @@ impl BatchCache {
             self.old_batch = DecodedBatch::read(&driver.source, position).await?;
         }
         let Some(batch) = self.batch_at(position) else { return Ok(None) };
-        let Some(record) = batch.record_at(position.offset).cloned() else { return Ok(None) };
+        let Some(record) = batch.record_at(position.offset) else { return Ok(None) };
+        let (record, lineage) = batch.split_lineage(position.offset, record);
 
         let Envelope { append_ts, hops, .. } = batch.envelope;
         if dead_letter.is_none() {
             let append_ts = Some(append_ts);
-            return Ok(Some(StoredRecord { record, append_ts, hops, is_redriven: false }));
+            return Ok(Some(StoredRecord { record, append_ts, hops, lineage, is_redriven: false }));
         }
-        let append_ts = DeadLetter::from_record(&record).and_then(|letter| letter.source_append_ts);
+        let letter = DeadLetter::from_record(&record);
+        let (append_ts, lineage) =
+            letter.map(|letter| (letter.source_append_ts, letter.lineage)).unwrap_or_default();
         // Writing the dead letter added a hop.
         let hops = hops.saturating_sub(1);
-        Ok(Some(StoredRecord { record, append_ts, hops, is_redriven: true }))
+        Ok(Some(StoredRecord { record, append_ts, hops, lineage, is_redriven: true }))
     }
 
     /// Returns the cached batch that covers `position`, if there is one.

@@ -224,8 +224,8 @@ impl FailureRouter {
     ) -> Option<PartitionId> {
         match letter {
             PreparedLetter::Stored(stored) => {
-                let StoredRecord { ref record, append_ts, hops, is_redriven } = stored;
-                let record = FailedRecord { offset, append_ts, hops, record, is_redriven };
+                let StoredRecord { ref record, append_ts, hops, lineage, is_redriven } = stored;
+                let record = FailedRecord { offset, append_ts, hops, lineage, record, is_redriven };
                 let origin = driver.spec.dead_letter_origin(driver.delivery.cursor().reset_ts);
                 let write = origin.dead_letter(record, failure, failed);
                 let added = self.writes.add(&driver.db.views.catalog(), &write, offset.0);
@@ -265,7 +265,8 @@ impl FailureRouter {
         offset: Offset,
     ) -> bool {
         let Some(route) = &self.route else { return false };
-        let stored = StoredRecord { record, append_ts: None, hops: 0, is_redriven: false };
+        let stored =
+            StoredRecord { record, append_ts: None, hops: 0, lineage: None, is_redriven: false };
         match route.route(driver, &stored, DeathReason::Maxlen, 0).await {
             Ok(Routing::Write(write)) => {
                 self.write_routed(&driver.db.views, &write, offset);

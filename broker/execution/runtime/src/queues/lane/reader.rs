@@ -319,7 +319,7 @@ fn to_queued(driver: &LaneDriver, offset: Offset, stored: StoredRecord) -> Queue
         _ => None,
     };
 
-    let StoredRecord { record, append_ts, hops, is_redriven } = stored;
+    let StoredRecord { record, append_ts, hops, lineage, is_redriven } = stored;
     let redriven_from = is_redriven.then(|| Box::new(record.clone()));
     let record = if is_redriven { DeadLetter::original(&record) } else { record };
     QueuedRecord {
@@ -331,6 +331,7 @@ fn to_queued(driver: &LaneDriver, offset: Offset, stored: StoredRecord) -> Queue
         edited_ts: redriven_from.as_deref().and_then(DeadLetter::edited_ts),
         redriven_from,
         hops,
+        lineage,
         record,
     }
 }

@@ -29,6 +29,7 @@ fn chunk(counts: &[usize], end: u64) -> PartitionChunk {
             crc: batch.crc(),
             rewritten: false,
             awaits_routing: false,
+            has_lineage: false,
             watermark: None,
             compression: Compression::None,
             hops: 0,

@@ -101,6 +101,7 @@ fn stored(batch: RecordBatch, base: Offset, csn: Csn, recovered: &crate::Recover
         crc: batch.crc(),
         rewritten: false,
         awaits_routing: false,
+        has_lineage: false,
         watermark: None,
         compression: Compression::None,
         hops: 0,

@@ -17,6 +17,7 @@ fn envelope(base: u64, records: u32, bytes: u32, time: u64) -> Envelope {
         crc: 0,
         rewritten: false,
         awaits_routing: false,
+        has_lineage: false,
         watermark: None,
         compression: Compression::None,
         hops: 0,

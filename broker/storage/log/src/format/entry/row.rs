@@ -20,8 +20,8 @@
 //! | last offset delta, which is otherwise one less than the records | varint | 64 |
 //! | role in a transaction | varint | 128 |
 //!
-//! Two flags have no field: 256 is [`Envelope::rewritten`], and 512 is [`Envelope::awaits_routing`]. A row with any other flag is
-//! invalid.
+//! Three flags have no field: 256 is [`Envelope::rewritten`], 512 is [`Envelope::awaits_routing`], and 1024 is
+//! [`Envelope::has_lineage`]. A row with any other flag is invalid.
 
 use bytes::Buf as _;
 use logmill_model::{
@@ -46,7 +46,8 @@ const HAS_LAST_DELTA: u64 = 64;
 const HAS_TRANSACTION: u64 = 128;
 const IS_REWRITTEN: u64 = 256;
 const AWAITS_ROUTING: u64 = 512;
-const ALL_FLAGS: u64 = 1023;
+const HAS_LINEAGE: u64 = 1024;
+const ALL_FLAGS: u64 = 2047;
 
 /// The CSN and the time in the header of an entry. A row stores its own only if they differ, as they do in a segment.
 #[derive(Debug, Clone, Copy)]
@@ -90,6 +91,7 @@ impl Row {
             (HAS_TRANSACTION, envelope.transaction.is_some()),
             (IS_REWRITTEN, envelope.rewritten),
             (AWAITS_ROUTING, envelope.awaits_routing),
+            (HAS_LINEAGE, envelope.has_lineage),
         ];
         flags.into_iter().filter_map(|(flag, is_set)| is_set.then_some(flag)).sum()
     }
@@ -154,6 +156,7 @@ impl Row {
             crc: table.try_get_u32_le().ok()?,
             rewritten: flags & IS_REWRITTEN != 0,
             awaits_routing: flags & AWAITS_ROUTING != 0,
+            has_lineage: flags & HAS_LINEAGE != 0,
             ..Envelope::default()
         };
 
@@ -218,6 +221,7 @@ mod tests {
             crc: u32::MAX,
             rewritten: true,
             awaits_routing: true,
+            has_lineage: true,
             watermark: Some(Timestamp(u64::MAX)),
             compression: Compression::Zstd,
             hops: u8::MAX,

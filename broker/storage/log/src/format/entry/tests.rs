@@ -25,6 +25,7 @@ fn stored(partition: PartitionId, offset: u64, csn: Csn, value: &[u8]) -> Stored
         crc: batch.crc(),
         rewritten: false,
         awaits_routing: false,
+        has_lineage: false,
         watermark: None,
         compression: Compression::None,
         hops: 0,

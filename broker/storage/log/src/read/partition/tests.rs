@@ -35,6 +35,7 @@ fn envelope(base: u64, last_delta: u32) -> Envelope {
         crc: 0,
         rewritten: false,
         awaits_routing: false,
+        has_lineage: false,
         watermark: None,
         compression: Compression::None,
         hops: 0,

@@ -57,6 +57,7 @@ fn every_failure_is_retried_until_the_attempts_run_out_unless_it_is_permanent() 
                     | FailureReason::Crash
                     | FailureReason::Hops
                     | FailureReason::CallChanged
+                    | FailureReason::CallUncertain
                     | FailureReason::UnrecordedCall
                     | FailureReason::Undecidable
             );

@@ -30,6 +30,7 @@ fn envelope(producer: ProducerStamp, count: u32, csn: u64, time: u64) -> Envelop
         crc: 0,
         rewritten: false,
         awaits_routing: false,
+        has_lineage: false,
         watermark: None,
         compression: Compression::None,
         hops: 0,

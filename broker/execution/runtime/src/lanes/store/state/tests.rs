@@ -134,7 +134,7 @@ fn more_timers_than_a_window_holds_are_found_in_order() {
     for time in (0..3000).map(|index| index * 7 % 3000) {
         let due =
             Some(Due { domain: TimeDomain::Processing, at: Timestamp(time), is_timer: false });
-        let entry = StoredEntry { value: Bytes::new(), due, hops: 0, depth: 0 };
+        let entry = StoredEntry { value: Bytes::new(), due, hops: 0, depth: 0, lineage: None };
         buffer.change_now(&key(time), Some(&entry.encode())).unwrap();
         if time % 500 == 0 {
             let (changes, state_bytes) = buffer.take();
@@ -283,7 +283,7 @@ proptest! {
         for (action, key, is_event, at) in steps {
             let key = Bytes::from(StateKey::entry(&[key], "n"));
             let due = Due { domain: TimeDomain::ALL[usize::from(is_event)], at: Timestamp(at), is_timer: false };
-            let entry = StoredEntry { value: Bytes::new(), due: Some(due), hops: 0, depth: 0 };
+            let entry = StoredEntry { value: Bytes::new(), due: Some(due), hops: 0, depth: 0, lineage: None };
             match action {
                 0..5 => {
                     buffer.change_now(&key, Some(&entry.encode())).unwrap();
