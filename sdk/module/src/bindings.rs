@@ -715,7 +715,7 @@ pub mod logmill {
         /// attempt as `not-granted`.
         ///
         /// The broker sends each request at least once. It retries after a timeout, a lost connection, the statuses 408, 425, 429
-        /// and 5xx, a 4xx with `retry-after`, and a 409 for a repeated request. All tries have the same header `idempotency-key`, by
+        /// and 5xx, a 4xx with `retry-after`, and a 409 for a repeated request. All tries have the same idempotency key, by
         /// which the receiver can recognize duplicates. The broker decompresses the body of a response.
         #[allow(dead_code, async_fn_in_trait, unused_imports, clippy::all)]
         pub mod http {
@@ -768,7 +768,7 @@ pub mod logmill {
             pub struct Request {
                 pub method: _rt::String,
                 pub url: _rt::String,
-                /// The request's headers. The broker sets `host`, `content-length`, `idempotency-key` and the headers of the connection.
+                /// The request's headers. The broker sets `host`, `content-length` and the headers of the connection.
                 /// Those names, and names that begin with `http-` or `proxy-`, are rejected.
                 pub headers: _rt::Vec<(_rt::String, HeaderValue)>,
                 pub body: _rt::Vec<u8>,
@@ -990,7 +990,7 @@ pub mod logmill {
             /// unless it certainly had no effect. Every later run, also of a later attempt or version, must repeat the pinned calls
             /// with the same name, method, URL and body. It then gets their stored responses; a call without one is sent again with the
             /// same idempotency key. A run that does not repeat them makes its record the dead letter `call-changed`, and sends nothing.
-            /// The calls before a pinned one keep their results too, except that the safe ones are made again after a status of 401.
+            /// The calls before a pinned one keep their results too. An unsafe call needs a rule for its host, `--http-repeat`.
             ///
             /// The attempt fails as `invalid-call` if the request is malformed, if the run has already used the name or made 32 calls,
             /// or if the deployment is ordered by key and the run has read `lane-state`, which other keys could change during the wait.

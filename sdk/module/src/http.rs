@@ -28,8 +28,8 @@
 //!
 //! The deployment grants the hosts with `--allow-http HOST`, and the secrets with
 //! `--secret NAME=env:VARIABLE`. A request to another host fails the attempt as `not-granted`. All
-//! tries of a request have the same `idempotency-key` header, by which the receiver can recognize
-//! duplicates.
+//! tries of a request have the same idempotency key. An unsafe call is sent only if
+//! `--http-repeat HOST=RULE` states how its host recognizes a repeated one.
 
 use std::borrow::Cow;
 use std::fmt;

@@ -119,8 +119,9 @@ function sender(method: string): (url: string | URL, options?: RequestOptions) =
 /**
  * Makes HTTP requests. The broker sends each at least once: it retries after a timeout, a lost
  * connection, the statuses 408, 425, 429 and 5xx, and a 4xx status with `retry-after`, with the same
- * `idempotency-key` header. The deployment grants hosts with `--allow-http`; any other host fails
- * the attempt as `not-granted`.
+ * idempotency key. The deployment grants hosts with `--allow-http`; any other host fails the attempt
+ * as `not-granted`. So does an unsafe call, unless `--http-repeat` states how its host recognizes a
+ * repeated one.
  */
 export const http = {
   /**

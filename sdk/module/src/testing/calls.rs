@@ -119,13 +119,6 @@ struct StoredCall {
 }
 
 impl StoredCall {
-    fn status(&self) -> Option<u16> {
-        match self.result.as_ref()? {
-            Ok(response) => Some(response.status),
-            Err(error) => error.status,
-        }
-    }
-
     /// Returns whether a request has the same method, URL and body as this call. Headers may
     /// change, as credentials do.
     fn has_same_request(&self, other: &Request) -> bool {
@@ -146,16 +139,13 @@ pub(super) struct CallHistory {
 impl CallHistory {
     /// Prepares the history for a new attempt, which keeps only the calls up to the last pinned one.
     ///
-    /// Pinned calls that have failed will be sent again. After a status of 401, so will the safe
-    /// calls, since one of them may have fetched a token that has expired.
+    /// Pinned calls that have failed will be sent again.
     pub(super) fn begin_attempt(&mut self) {
-        let was_unauthorized = self.calls.iter().any(|call| call.status() == Some(401));
         let last_pinned = self.calls.iter().rposition(|call| call.is_pinned);
         self.calls.truncate(last_pinned.map_or(0, |last| last + 1));
 
         for call in &mut self.calls {
-            let has_failed = matches!(call.result, Some(Err(_)));
-            if (call.is_pinned && has_failed) || (call.fetch.request.is_safe && was_unauthorized) {
+            if call.is_pinned && matches!(call.result, Some(Err(_))) {
                 call.result = None;
             }
         }

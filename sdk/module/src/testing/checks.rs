@@ -30,12 +30,11 @@ const RETRY_MS_MAX: u64 = 7 * 86_400_000;
 const DELAY_MS_MAX: u64 = 365 * 86_400_000;
 /// The request headers that a module must not set, because they belong to the connection or the
 /// broker sets them.
-const OWN_HEADERS: [&str; 9] = [
+const OWN_HEADERS: [&str; 8] = [
     "connection",
     "content-length",
     "expect",
     "host",
-    "idempotency-key",
     "te",
     "trailer",
     "transfer-encoding",

@@ -5,7 +5,8 @@ nothing: the broker sends their requests once the verdict `Done` is durable.
 
 The broker sends each request at least once. It retries after a timeout, a lost connection, the
 statuses 408, 425, 429 and 5xx, and a 4xx status with `retry-after`, always with the same
-`idempotency-key` header. A request to another host fails the attempt as `not-granted`.
+idempotency key. A request to another host fails the attempt as `not-granted`. So does an unsafe
+call, unless `--http-repeat` states how its host recognizes a repeated one.
 """
 
 from collections.abc import Iterable, Mapping

@@ -64,22 +64,19 @@ export class CallHistory {
   /**
    * Prepares the history for a new attempt, by forgetting the calls after the last pinned one.
    *
-   * Pinned calls that have failed will be sent again. After a 401, so will the safe calls, since
-   * one may have fetched a token that has expired.
+   * Pinned calls that have failed will be sent again.
    */
   beginAttempt(): void {
     this.sent = [];
 
     const calls = [...this.#stored.values()];
-    const wasUnauthorized = calls.some((stored) => stored.result?.status === 401);
     while (calls.at(-1)?.isPinned === false) {
       const newest = calls.pop()!;
       this.#stored.delete(newest.call.name);
     }
 
     for (const stored of calls) {
-      const hasFailed = stored.result?.kind === "failed";
-      if ((stored.isPinned && hasFailed) || (stored.call.safe && wasUnauthorized)) {
+      if (stored.isPinned && stored.result?.kind === "failed") {
         stored.result = undefined;
       }
     }

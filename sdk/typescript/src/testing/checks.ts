@@ -31,7 +31,7 @@ const RETRY_MS_MAX = 7 * 86_400_000;
 const DELAY_MS_MAX = 365 * 86_400_000;
 /** Request headers that belong to the connection, or that the broker sets. */
 const OWN_HEADER =
-  /^(connection|content-length|expect|host|idempotency-key|te|trailer|transfer-encoding|upgrade|proxy-.*|http-.*)$/i;
+  /^(connection|content-length|expect|host|te|trailer|transfer-encoding|upgrade|proxy-.*|http-.*)$/i;
 /** Matches a valid HTTP method or header name. */
 const TOKEN = /^[\w!#$%&'*+.^`|~-]+$/;
 

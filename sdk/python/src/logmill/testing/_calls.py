@@ -81,19 +81,14 @@ class CallHistory:
         """Prepares the history for a new attempt, which keeps only the calls up to the last pinned
         one.
 
-        Pinned calls that have failed will be sent again. After a status of 401, so will the safe
-        calls, since one of them may have fetched a token that has expired.
+        Pinned calls that have failed will be sent again.
         """
         self.sent = []
         calls = list(self.calls.values())
-        was_unauthorized = any(
-            call.result is not None and call.result.status == 401 for call in calls
-        )
         while calls and not calls[-1].is_pinned:
             del self.calls[calls.pop().fetch.name]
         for call in calls:
-            has_failed = isinstance(call.result, CallError)
-            if (call.is_pinned and has_failed) or (call.fetch.safe and was_unauthorized):
+            if call.is_pinned and isinstance(call.result, CallError):
                 call.result = None
 
     def store(self, call: StoredCall, result: Result) -> None:
