@@ -84,12 +84,7 @@ class Billing(StreamModule):
             "cents": price,
             "method": customer.payment_method,
         }
-        try:
-            status = http.fetch("charge", "POST", self.charges_url, json=charge).status
-        except http.CallError as error:
-            if error.status != 402:
-                raise
-            status = 402  # Declined after an interrupted try, so that was declined too.
+        status = http.fetch("charge", "POST", self.charges_url, json=charge).status
         if status == 402:
             return Done(result(customer_id, order.id, "declined"))
         if status != 202:

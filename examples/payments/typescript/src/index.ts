@@ -1,7 +1,6 @@
 // Charges each order, keeps a balance per customer, and cancels the orders that stay unpaid.
 
 import {
-  CallError,
   type Data,
   Due,
   MapState,
@@ -62,12 +61,7 @@ export default class Billing extends StreamModule {
       cents: price,
       method: customer.payment_method,
     };
-    const call = http.fetch("charge", "POST", this.chargesUrl, { json: charge });
-    const { status } = await call.catch((error) => {
-      // Declined after an interrupted try, so that was declined too.
-      if (error instanceof CallError && error.status === 402) return error;
-      throw error;
-    });
+    const { status } = await http.fetch("charge", "POST", this.chargesUrl, { json: charge });
     if (status === 402) return Verdict.done(result(customerId, order.id, "declined"));
     if (status !== 202) return Verdict.deadLetter(`the provider responded with ${status}`);
     const deadlineMs = keyed.processingTimeMs() + customer.pay_within_seconds * 1000;

@@ -1,6 +1,5 @@
 //! Charges an order, and reports it as paid or canceled.
 
-use logmill_module::http::{CallError, FetchError};
 use logmill_module::prelude::*;
 use serde::Deserialize;
 use serde_json::json;
@@ -33,13 +32,7 @@ impl Consumer for Payment {
         // The broker sends the request, and runs this handler again once it has the response. If the
         // service stays down, the error fails the attempt, and the next one resumes the same charge.
         let charge = json!({"order": order, "cents": cents, "card": card});
-        let status = match http::post(&self.url).json(&charge)?.fetch("charge") {
-            Ok(response) => response.status,
-            // Declined after an interrupted try. The service repeats its response, so that was declined too.
-            Err(FetchError::Failed(CallError { status: Some(402), .. })) => 402,
-            Err(error) => return Err(error.into()),
-        };
-        let status = match status {
+        let status = match http::post(&self.url).json(&charge)?.fetch("charge")?.status {
             200..300 => "paid",
             402 => "canceled",
             other => {
