@@ -2,6 +2,7 @@
 //! `tests/golden/README.md`.
 
 mod choices;
+mod effects;
 mod features;
 mod gateways;
 mod kafka;
@@ -34,7 +35,7 @@ fn each_format() -> impl Iterator<Item = DataDir> {
 }
 
 /// Unpacks the golden data of a format into a temporary directory.
-fn unpack_format(format: u8) -> DataDir {
+fn unpack_format(format: impl std::fmt::Display) -> DataDir {
     let file = File::open(archive(format)).expect("each format has golden data");
     let mut archive = tar::Archive::new(GzDecoder::new(file));
     // The age of an object in a bucket decides when it is collected as garbage.

@@ -2,6 +2,7 @@
 #![expect(clippy::unwrap_used, reason = "it fails as a test does, by panicking")]
 
 mod choices;
+mod effects;
 mod features;
 mod gateways;
 mod kafka;
@@ -14,21 +15,29 @@ use std::path::{Path, PathBuf};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use logmill_tests::golden::effects::FORMAT_31;
 use logmill_tests::golden::{Store, archive};
 use logmill_tests::{DataDir, Program, files};
 
 #[tokio::main]
 async fn main() {
-    let binary = PathBuf::from(std::env::args_os().nth(1).expect("usage: golden LOGMILL_BINARY"));
+    let binary = PathBuf::from(
+        std::env::args_os().nth(1).expect("usage: golden LOGMILL_BINARY [31-effects]"),
+    );
     let dir = DataDir::new();
     let to = dir.path();
     let program = Program::new(binary.canonicalize().unwrap().display().to_string().leak());
+    if std::env::args().nth(2).is_some_and(|name| name == FORMAT_31) {
+        Box::pin(effects::write(program, None, to)).await;
+        return pack(to, &archive(FORMAT_31));
+    }
     for store in [Store::Directory, Store::Bucket] {
         features::write(program, store, &to.join(store.name())).await;
         Box::pin(gateways::write(program, store, to)).await;
     }
     Box::pin(spread::write(program, to)).await;
     Box::pin(choices::write(program, to)).await;
+    Box::pin(effects::write(program, Some("never"), to)).await;
     storage::write(to).await;
     pack(to, &archive(logmill_log::FORMAT_VERSION));
 }

@@ -1,6 +1,7 @@
 //! Golden data with every internal topic and deployment kind: what its generator
 //! (`tests/golden/features.rs`) and its test (`tests/e2e/golden/features.rs`) share.
 
+pub mod effects;
 pub mod gateways;
 
 use std::collections::BTreeMap;
@@ -24,7 +25,7 @@ use crate::{Connector, DataDir, HttpResponse, Setup, http, text, until};
 
 /// Returns the path of the archive with the golden data of a format.
 #[must_use]
-pub fn archive(format: u8) -> PathBuf {
+pub fn archive(format: impl std::fmt::Display) -> PathBuf {
     crate::repository().join(format!("tests/golden/data/{format}.tar.gz"))
 }
 
