@@ -72,6 +72,6 @@ impl Deployment {
 /// Apart from objects, the settings have the same syntax in JSON and TOML.
 fn inline_toml(value: &Value) -> String {
     let Some(fields) = value.as_object() else { return value.to_string() };
-    let fields = fields.iter().map(|(name, value)| format!("{name} = {}", inline_toml(value)));
+    let fields = fields.iter().map(|(name, value)| format!("{name:?} = {}", inline_toml(value)));
     format!("{{ {} }}", fields.collect::<Vec<_>>().join(", "))
 }

@@ -45,7 +45,8 @@ pub(super) async fn run(component: &Component, scenario: &Scenario) {
     let mut settings = scenario.settings.clone();
     if settings.get("allow_http").is_some() {
         settings["allow_http"] = json!([receiver.address]);
-        settings["http_repeat"] = json!([[receiver.address, "header:Idempotency-Key,24h"]]);
+        settings["http_repeat"] =
+            json!({receiver.address.to_string(): "header:Idempotency-Key,24h"});
         settings["allow_private"] = true.into();
         settings["config"]["url"] = receiver.url("").into();
     }

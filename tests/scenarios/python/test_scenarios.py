@@ -51,6 +51,7 @@ class Runner:
         idle: str = "0s",
         backoff: object = None,
         allow_http: object = None,
+        http_repeat: object = None,
         http_max_attempts: object = None,
         memory: object = None,
         idempotency_keys: object = None,

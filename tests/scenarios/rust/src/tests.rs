@@ -50,8 +50,8 @@ impl Runner {
         for (name, value) in settings.as_object().unwrap() {
             driver = match (name.as_str(), value.as_str()) {
                 (
-                    "on" | "config" | "backoff" | "allow_http" | "http_max_attempts" | "memory"
-                    | "idempotency_keys",
+                    "on" | "config" | "backoff" | "allow_http" | "http_repeat"
+                    | "http_max_attempts" | "memory" | "idempotency_keys",
                     _,
                 ) => driver,
                 ("max_attempts", _) => {

@@ -41,7 +41,14 @@ class Runner {
 
   constructor(settings: Json) {
     const { on, out, tables, config, event_time, grace, idle, max_attempts, ...rest } = settings;
-    const ignored = ["backoff", "allow_http", "http_max_attempts", "memory", "idempotency_keys"];
+    const ignored = [
+      "backoff",
+      "allow_http",
+      "http_repeat",
+      "http_max_attempts",
+      "memory",
+      "idempotency_keys",
+    ];
     expect(ignored).toEqual(expect.arrayContaining(Object.keys(rest)));
     this.grants = out.map((grant: string) => grant.split("="));
     this.driver = new TestDriver(Conformance, {

@@ -31,8 +31,7 @@ _RETRY_MS_MAX = 7 * 86_400_000
 _DELAY_MS_MAX = 365 * 86_400_000
 # The request headers that a module must not set: those of the connection, and the broker's own.
 _OWN_HEADER = re.compile(
-    "connection|content-length|expect|host|te|trailer|transfer-encoding|upgrade"
-    "|proxy-.*|http-.*"
+    "connection|content-length|expect|host|te|trailer|transfer-encoding|upgrade|proxy-.*|http-.*"
 )
 _TOKEN = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
 _PORTS = {"http": 80, "https": 443}
