@@ -5,6 +5,7 @@ mod nginx;
 mod payments;
 mod provider;
 mod repeats;
+mod restores;
 
 use std::time::Duration;
 

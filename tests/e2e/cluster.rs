@@ -211,6 +211,7 @@ async fn backups_migrate_a_standalone_broker_to_a_cluster_and_back() {
         let before = keys(read_all(&standalone.client().await, topic).await);
         assert_eq!(keys(read_all(&client, topic).await), before, "{topic}");
     }
+    cluster.brokers[&1].run("release").await.ok();
     produce(&client, (0..100).map(|key| key.to_string())).await;
     let counted = async |client: &Client| read_all(client, "counts").await.len();
     until("the module continues", async || (counted(&client).await == 200).then_some(())).await;

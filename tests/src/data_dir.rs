@@ -85,11 +85,24 @@ impl DataDir {
     /// Restores the newest generation of a backup repository. With one shard, the result is a data
     /// directory. With several, it is what `--restore-from` takes.
     #[must_use]
-    pub fn restored_from(repository: &Path) -> Self {
+    pub fn held_from(repository: &Path) -> Self {
         let repository =
             Repository::open(&Location::Directory(repository.to_owned()), None).unwrap();
         let restored = Self::new();
         repository.restore(&repository.find(None).unwrap(), restored.path(), &mut |_| {}).unwrap();
+        restored
+    }
+
+    /// Like [`held_from`](Self::held_from), but as if it had been released with `--original-was-idle`.
+    #[must_use]
+    pub fn restored_from(repository: &Path) -> Self {
+        let restored = Self::held_from(repository);
+        for path in files(restored.path())
+            .iter()
+            .filter(|path| path.ends_with(logmill_model::Restores::OBJECT))
+        {
+            std::fs::remove_file(path).unwrap();
+        }
         restored
     }
 

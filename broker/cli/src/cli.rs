@@ -9,8 +9,8 @@ use clap::{Args, Command, CommandFactory as _, FromArgMatches as _, Parser, Subc
 
 use crate::commands::{
     apply, audit, backup, bench, binding, clean, clock, cluster, completions, console, consume,
-    cron, demo, dev, dlq, erase, export, group, inspect, module, produce, queue, replay, restore,
-    schedule, secrets, serve, status, timeline, token, top, topic, trace, webhook,
+    cron, demo, dev, dlq, erase, export, group, inspect, module, produce, queue, release, replay,
+    restore, schedule, secrets, serve, status, timeline, token, top, topic, trace, webhook,
 };
 use crate::output::OutputFormat;
 use crate::{Failure, Hooks, Output, Result, Session, help, logging, usage};
@@ -86,6 +86,7 @@ enum Commands {
     Console,
     Backup(backup::Args),
     Restore(restore::Args),
+    Release(release::Args),
     Erase(erase::Args),
     /// Remove deleted and expired data from the disk or the bucket now
     ///
@@ -219,6 +220,7 @@ impl Commands {
             Self::Console => console::run(session),
             Self::Backup(args) => args.run(session).await,
             Self::Erase(args) => args.run(session).await,
+            Self::Release(args) => args.run(session).await,
             Self::Clean => clean::run(session).await,
             Self::Audit(args) => args.run(session).await,
             Self::Secrets(command) => command.run(session).await,

@@ -23,6 +23,7 @@ pub(crate) mod inspect;
 pub(crate) mod module;
 pub(crate) mod produce;
 pub(crate) mod queue;
+pub(crate) mod release;
 pub(crate) mod replay;
 pub(crate) mod restore;
 pub(crate) mod schedule;

@@ -22,8 +22,8 @@ const GROUPS: [(&str, &[&str]); 5] = [
     (
         "Operate",
         &[
-            "serve", "token", "secrets", "backup", "restore", "erase", "clean", "cluster", "clock",
-            "inspect", "bench",
+            "serve", "token", "secrets", "backup", "restore", "release", "erase", "clean",
+            "cluster", "clock", "inspect", "bench",
         ],
     ),
 ];

@@ -211,6 +211,7 @@ impl<'a> Redactor<'a> {
             | StateError::DiskFull
             | StateError::CorruptRange(_)
             | StateError::StateUnavailable(_)
+            | StateError::Held
             | StateError::Corrupt(_)
             | StateError::Quarantined(_)
             | StateError::Unknown

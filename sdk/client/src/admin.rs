@@ -109,6 +109,15 @@ impl Admin {
         self.call(ops::ClockAccept { mode }).await
     }
 
+    /// Releases a broker that is held after a restore. Set `original_was_idle` only if the original
+    /// log has done nothing since the backup.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`] if a shard is unavailable. The call can be repeated.
+    pub async fn release(&self, original_was_idle: bool) -> Result<(), Error> {
+        self.call(ops::Release { original_was_idle }).await
+    }
+
     /// Adds a generation with all durable data to the backup repository `to`, and returns when it is
     /// complete. `to` is an absolute path on the broker's machine, or the URL of an object store. In
     /// a cluster, the owner of the controller shard copies all shards. [`status`](Self::status)

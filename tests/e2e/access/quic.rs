@@ -152,6 +152,7 @@ async fn schedule_rows(fixture: &Fixture) -> Vec<Row> {
         control("cron.delete", json!({"name": "acme.yearly"})).audited(),
         control("secrets.status", json!({})).access(Administrator),
         control("secrets.reencrypt", json!({})).access(Administrator).audited(),
+        control("release", json!({})).access(Administrator).audited(),
         control("clock.accept", json!({"mode": "force"})).access(Administrator).audited(),
     ]
 }

@@ -76,6 +76,7 @@ async fn a_deleted_topic_is_restored(store: ObjectStore) {
 
     let broker = restore(&format!("--generation {before}"), &clock).await;
     assert_eq!(broker.values("out").await, outputs);
+    broker.run("release").await.ok();
     send(&broker, "claim paid; count n").await;
     send(&broker, "count n").await;
     clock.advance_to(clock.now().plus_ms(600_001));

@@ -5,27 +5,19 @@ use std::collections::BTreeSet;
 
 use logmill_client::World;
 use logmill_tests::golden::produce;
-use logmill_tests::{Broker, DataDir, Received, Receiver, Reply, guest};
+use logmill_tests::{Broker, Received, Receiver, Reply, guest};
 
 use super::provider::Provider;
+use super::restores::{back_up, restore};
 use super::{deploy, pay, pay_one, start};
 use crate::PROGRAM;
-
-/// Replaces a broker with one that is restored from this backup.
-async fn restore(broker: Broker, backup: &DataDir) -> Broker {
-    const SECRETS_KEY: &str = "server/secrets.key";
-    let original = broker.kill().await;
-    std::fs::create_dir_all(backup.path().join("server")).unwrap();
-    std::fs::copy(original.path().join(SECRETS_KEY), backup.path().join(SECRETS_KEY)).unwrap();
-    Broker::start_on(PROGRAM, backup).await
-}
 
 #[tokio::test]
 async fn an_order_that_is_sent_again_after_a_restore_keeps_its_key_although_its_body_differs() {
     let provider = Provider::start("idempotency-key").await;
     let flags = "--config stamps=yes --max-attempts 3 --backoff fixed:1ms";
     let broker = start(&provider.receiver, flags).await;
-    let backup = broker.back_up().await;
+    let backup = back_up(&broker).await;
     pay_one(&broker, "1 100").await;
     assert_eq!(broker.settled("payer").await.counts.done, 1);
 
@@ -46,7 +38,7 @@ async fn a_charge_of_a_redrive_is_not_repeated_after_a_restore() {
     let broker = start(&provider.receiver, flags).await;
     broker.run("module pause payer").await.ok();
     pay_one(&broker, "1 100").await;
-    let backup = broker.back_up().await;
+    let backup = back_up(&broker).await;
     broker.run("module resume payer").await.ok();
     assert_eq!(broker.settled("payer").await.counts.dead_lettered, 1);
     provider.require_token("own", 401);
@@ -69,14 +61,14 @@ async fn the_outputs_of_an_earlier_stage_reach_a_webhook_under_the_same_keys_aft
     let url = receiver.url("/");
     broker.run(&format!("webhook create hook --on out --url {url} --allow-private")).await.ok();
     broker.run("module pause first").await.ok();
-    produce(&broker, "in", "k", &["equal"; 10]).await;
-    let backup = broker.back_up().await;
+    produce(&broker, "in", "k", &["1 done"; 10]).await;
+    let backup = back_up(&broker).await;
     broker.run("module resume first").await.ok();
     broker.described("hook", |hook| hook.counts.done == 10).await;
 
     let broker = restore(broker, &backup).await;
     // The outputs get other offsets than before.
-    produce(&broker, "mid", "k", &["direct"]).await;
+    produce(&broker, "mid", "k", &["2 done"]).await;
     broker.described("hook", |hook| hook.counts.done == 1).await;
     broker.run("module resume first").await.ok();
     let requests = receiver.received(21).await;

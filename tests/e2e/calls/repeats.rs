@@ -138,7 +138,7 @@ async fn a_call_that_has_outlived_its_token_gets_the_current_one_and_keeps_its_b
 }
 
 #[tokio::test]
-async fn a_repair_withdraws_a_wrong_call_that_has_not_arrived() {
+async fn a_fixed_version_withdraws_a_wrong_call_that_has_not_arrived() {
     // Like a refused connection, a status of 429 has no effect.
     let provider = Provider::start("idempotency-key").await;
     provider.require_token("open", 429);
@@ -147,8 +147,28 @@ async fn a_repair_withdraws_a_wrong_call_that_has_not_arrived() {
     wait_for_a_failed_try(&broker).await;
 
     deploy(&broker, provider.receiver.address, "--config fee=0").await;
-    broker.run("replay payer --from earliest --apply --yes").await.ok();
     provider.require_token("closed", 429);
     broker.described("payer", |found| found.counts.done == 1).await;
     assert_eq!(provider.charges(), ["1 900"]);
+    let replayed: Value = broker.json("replay payer --from earliest").await;
+    assert_eq!(replayed["differences"], 0);
+}
+
+#[tokio::test]
+#[ignore = "long"]
+async fn long_running_a_repair_withdraws_a_call_that_was_computed_from_wrong_state() {
+    let provider = Provider::start("idempotency-key").await;
+    let broker = start(&provider.receiver, "--config token=closed --config bonus=89100").await;
+    pay_one(&broker, "1 900").await;
+    broker.settled("payer").await;
+    deploy(&broker, provider.receiver.address, "--config bonus=0").await;
+    provider.require_token("open", 429);
+    pay_one(&broker, "2 balance").await;
+    wait_for_a_failed_try(&broker).await;
+
+    let repair = broker.run("replay payer --from earliest --apply --yes").await;
+    assert!(repair.stdout.contains("1 changed"), "{repair}");
+    provider.require_token("closed", 429);
+    broker.described("payer", |found| found.counts.done == 2).await;
+    assert_eq!(provider.charges(), ["1 900", "2 900"]);
 }

@@ -71,6 +71,7 @@ fn directory_of(url: &str) -> &Path {
 async fn check_uploaded(store: ObjectStore, produced: usize) -> DataDir {
     let mut cluster = Cluster::spread(PROGRAM, store, 1, 2).await;
     let broker = cluster.brokers.remove(&0).unwrap();
+    broker.run("release").await.ok();
     broker.running("count").await;
     let client = broker.client().await;
     assert_eq!(check_counts(&client).await, produced);

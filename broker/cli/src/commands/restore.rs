@@ -75,7 +75,7 @@ impl Args {
             format!("restored generation {name}; start it with `logmill serve {start}{upgrade}`");
         session.output.show(&report, text)?;
         terminal::note(
-            "later changes are undone: revoke tokens and erase keys again before clients connect",
+            "it starts held, and later changes are undone: revoke tokens and erase keys again, and then run `logmill release`",
         );
         Ok(())
     }

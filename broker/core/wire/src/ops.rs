@@ -189,6 +189,12 @@ operations! {
         #[serde(default, skip_serializing_if = "logmill_model::is_default")]
         pub mode: Mode,
     } -> (), Admin, unless |op| op.mode == Mode::DryRun => Read;
+    /// Releases a broker that is held after a restore, so that it accepts records and runs its deployments.
+    "release" Release {
+        /// Whether the original log has done nothing since the backup. Otherwise, unfinished HTTP calls may have arrived.
+        #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+        pub original_was_idle: bool,
+    } -> (), Admin;
     /// Adds a generation with all durable data to a backup repository, and prunes earlier ones.
     "backup" Backup {
         /// The repository: the absolute path of a directory on the broker's machine, or the URL of an
@@ -936,6 +942,7 @@ impl Sharded for Status {
         all.durable_csn += more.durable_csn;
         all.open_dead_letters += more.open_dead_letters;
         all.clock_jump = all.clock_jump.or(more.clock_jump);
+        all.held = all.held.or(more.held);
         all.clock_unconfirmed = all.clock_unconfirmed.or(more.clock_unconfirmed);
 
         all.corrupt.extend(more.corrupt);

@@ -73,7 +73,7 @@ pub(crate) struct BackupContext {
 pub struct Backups {
     db: Arc<Database>,
     stopping: CancelFlag,
-    context: BackupContext,
+    pub(crate) context: BackupContext,
     /// When this shard was opened.
     opened: Timestamp,
     /// The log's record of its own backups, once it has been read.
@@ -198,8 +198,9 @@ impl Backups {
         };
 
         let (upload, cluster) = (Arc::clone(&job.upload), self.context.cluster);
+        let restores = self.db.restores.get();
         let Completed { generation, stored_bytes, pruned } =
-            run_step(move || upload.lock().finish(cluster, keep).map_err(failed)).await?;
+            run_step(move || upload.lock().finish(cluster, restores, keep).map_err(failed)).await?;
         self.update_history(|history| history.complete(created)).await?;
         let pruned = pruned.unwrap_or_else(|error| {
             warnings.push(format!("earlier generations were not fully pruned: {error}"));

@@ -50,8 +50,8 @@ use crate::reconciler::{Reconciler, run_to_completion};
 use crate::shards::Shards;
 use crate::{
     AuditLog, Backups, CatalogError, DeadLetters, Deletion, Erasures, Error, Groups, HistoryError,
-    Options, Principal, Queues, Replays, Schedules, StateError, Tokens, Topics, Traces,
-    Transactions, groups, schedules,
+    Options, PeerRequest, Principal, Queues, Replays, Schedules, StateError, Tokens, Topics,
+    Traces, Transactions, groups, schedules,
 };
 
 /// Why an engine no longer accepts work.
@@ -151,6 +151,7 @@ impl Engine {
         clock.resume(&options.data_dir, opened.recovered.last_time);
         let Started { db, recovered, maintenance } =
             Database::start(opened, state, clock, options.state_history, options.cluster.clone());
+        db.restores.load(&*objects).await?;
         let state_task = StateTask::new(
             Arc::clone(&db),
             Arc::clone(&objects),
@@ -277,13 +278,13 @@ impl Engine {
         let groups = Arc::clone(&self.0.groups);
         let subscriptions: Arc<processed::Subscriptions> =
             Arc::new(move || groups.all_subscriptions());
-        self.supervise("retention", move |db, stop| {
+        self.supervise_once_released("retention", move |db, stop| {
             retention::run(db, Arc::clone(&subscriptions), interval, stop)
         });
-        self.supervise("closed dead letters", move |db, stop| {
+        self.supervise_once_released("closed dead letters", move |db, stop| {
             closed_letters::run(db, interval, stop)
         });
-        self.supervise("expiry", move |db, stop| expired::run(db, interval, stop));
+        self.supervise_once_released("expiry", move |db, stop| expired::run(db, interval, stop));
         self.supervise("shard contents", logmill_state::database::contents::run);
 
         let shards = self.shards().clone();
@@ -299,8 +300,11 @@ impl Engine {
         if directory.is_controller() {
             let executor = self.executor().clone();
             let allow_anonymous = self.0.options.allow_anonymous;
-            self.supervise_cancelable("queue lifetimes", move || {
-                crate::executor::lifetimes::run(executor.clone(), interval, allow_anonymous)
+            self.supervise_once_released("queue lifetimes", move |_, stop| {
+                until(
+                    stop,
+                    crate::executor::lifetimes::run(executor.clone(), interval, allow_anonymous),
+                )
             });
             let erasures = self.erasures().clone();
             self.supervise_cancelable("erasures", move || erasures.clone().coordinate());
@@ -310,7 +314,9 @@ impl Engine {
         }
 
         let groups = Arc::clone(&self.0.groups);
-        self.supervise("idle groups", move |_, stop| groups::idle::run(Arc::clone(&groups), stop));
+        self.supervise_once_released("idle groups", move |_, stop| {
+            groups::idle::run(Arc::clone(&groups), stop)
+        });
         let groups = Arc::clone(&self.0.groups);
         let supervisor = Arc::clone(&self.0.supervisor);
         self.supervise_cancelable("group sessions", move || {
@@ -324,15 +330,19 @@ impl Engine {
         let transactions = self.transactions().clone();
         self.supervise("transactions", move |_, stop| transactions.clone().maintain(stop));
         let topics = self.topics().clone();
-        self.supervise("schedules", move |_, stop| schedules::run(topics.clone(), stop));
+        self.supervise_once_released("schedules", move |_, stop| {
+            schedules::run(topics.clone(), stop)
+        });
         let components = self.components().clone();
-        self.supervise("unused modules", move |_, stop| {
+        self.supervise_once_released("unused modules", move |_, stop| {
             crate::components::run(components.clone(), stop)
         });
         let deletion = self.deletion().clone();
         self.supervise_cancelable("full passes", move || deletion.clone().run_passes(interval));
         let backups = Arc::clone(self.backups());
-        self.supervise_cancelable("backups", move || Arc::clone(&backups).run_schedule());
+        self.supervise_once_released("backups", move |_, stop| {
+            until(stop, Arc::clone(&backups).run_schedule())
+        });
 
         let maintain = maintenance.attach(self.0.db.clone());
         self.supervise("log maintenance", move |_, stop| maintain(stop));
@@ -357,9 +367,22 @@ impl Engine {
         task: &'static str,
         start: impl Fn() -> F + Send + Sync + 'static,
     ) {
-        self.supervise(task, move |_, stop| {
-            let running = Box::pin(start());
-            async move { stop.run_until_cancelled(running).await.unwrap_or_default() }
+        self.supervise(task, move |_, stop| until(stop, start()));
+    }
+
+    /// Like [`supervise`](Self::supervise), for a task that must not run while a restored shard is held.
+    fn supervise_once_released<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        task: &'static str,
+        start: impl Fn(Arc<Database>, CancellationToken) -> F + Send + Sync + 'static,
+    ) {
+        self.supervise(task, move |db, stop| {
+            let running = Box::pin(start(Arc::clone(&db), stop.clone()));
+            async move {
+                if stop.run_until_cancelled(db.restores.wait_for_release()).await.is_some() {
+                    running.await;
+                }
+            }
         });
     }
 
@@ -416,6 +439,7 @@ impl Engine {
         principal: &Principal,
         request: ReplayRequest,
     ) -> Result<ReplayDescription, Error> {
+        self.0.db.restores.require_released()?;
         if request.mode == ReplayMode::Repair {
             // Fail now if the topics for the corrections could not be created later.
             self.0.db.definitions.with_catalog(|catalog| {
@@ -730,6 +754,7 @@ impl Engine {
             durable_csn: self.durable_csn().0,
             clock_jump: self.options().clock.jump(),
             clock_unconfirmed: self.options().clock.unconfirmed(),
+            held: self.0.db.restores.held(),
             corrupt: self.corrupt(),
             unreadable_webhook_secrets: self.topics().unreadable_webhook_secrets(),
             unreadable_access_keys: self.tokens().unreadable_access_keys(),
@@ -790,6 +815,21 @@ impl Engine {
         self.0.db.committer.disk_level()
     }
 
+    /// Releases all shards of a restored log. `was_idle` states that its original has done nothing since
+    /// the backup. Shards that are not held stay as they are.
+    ///
+    /// # Errors
+    /// [`StateError::OtherShard`] outside the controller shard; [`StateError::ShardUnavailable`]. The
+    /// release can be repeated.
+    pub async fn release(&self, was_idle: bool) -> Result<(), Error> {
+        let db = &self.0.db;
+        db.directory.require_controller()?;
+        for shard in (1..db.directory.shard_count()).map(ShardId) {
+            db.peers.call(shard, PeerRequest::end_hold(was_idle)).await?;
+        }
+        self.executor().release(was_idle).await
+    }
+
     /// Accepts the wall clock's current time after a jump, and restarts all deployments. Log
     /// entries with later timestamps then count as written now, also for claims and retry
     /// deadlines.
@@ -817,6 +857,12 @@ impl Engine {
         let reconciler = self.executor().reconciler.clone();
         run_to_completion(async move { reconciler.accept_clock().await }).await
     }
+}
+
+/// Runs a task until it ends, or `stop` is canceled.
+fn until(stop: CancellationToken, task: impl Future<Output = ()>) -> impl Future<Output = ()> {
+    let task = Box::pin(task);
+    async move { stop.run_until_cancelled(task).await.unwrap_or_default() }
 }
 
 /// Builds the handles for topics and cursors, together with the executor and the other handles that

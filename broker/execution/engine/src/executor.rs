@@ -18,6 +18,7 @@ mod private;
 mod registry;
 
 use std::collections::BTreeSet;
+mod release;
 mod secrets;
 
 use std::num::NonZeroU16;

@@ -359,4 +359,8 @@ impl PeerHandler for Shards {
     async fn clean(&self, pass: Option<u64>) -> Result<Box<CleanProgress>, Error> {
         Ok(Box::new(self.deletion.request_pass(pass)?))
     }
+
+    async fn end_hold(&self, was_idle: bool) -> Result<(), Error> {
+        self.topics.executor.release(was_idle).await
+    }
 }

@@ -147,14 +147,14 @@ impl Replays {
         }
     }
 
-    /// Starts the thread of a replay, unless the replay is paused or has ended.
+    /// Starts the thread of a replay, unless the replay is paused or has ended, or the shard is held.
     ///
     /// A paused repair does get a thread. It keeps retention from removing its history, so the
     /// thread fails it if it stays paused for a day.
     fn start(&self, id: ReplayId) {
         let Some(record) = self.db.views.replays().record(id) else { return };
         let is_paused_repair = record.state == ReplayState::Paused && record.hold.is_some();
-        if !is_active(record.state) && !is_paused_repair {
+        if (!is_active(record.state) && !is_paused_repair) || self.db.restores.held().is_some() {
             return;
         }
         // Closing the erasure starts the replay.

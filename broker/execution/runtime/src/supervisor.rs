@@ -226,6 +226,11 @@ impl Supervisor {
         record.world.has_lanes() && record.shards.contains(&self.db.directory.shard)
     }
 
+    /// Whether any lane may run: neither is the catalog corrupt, nor the shard held after a restore.
+    fn may_run(&self) -> bool {
+        self.db.quarantine.everything().is_none() && self.db.restores.held().is_none()
+    }
+
     /// Does the work of [`activate`](Self::activate), and records the result in the deployment's
     /// module status.
     async fn load_and_launch(&self, name: &DeploymentName) {
@@ -252,7 +257,7 @@ impl Supervisor {
             let label = metric_label(&self.db.views, &deployment.name);
             deployment.expression_failures.follow(label, version.settings.selection().expression);
             deployment.set_module_status(bindings::without_module(&version.settings));
-            if self.db.quarantine.everything().is_none()
+            if self.may_run()
                 && let Err(error) = launcher.start_built_in()
             {
                 let why = error.to_string();
@@ -275,10 +280,9 @@ impl Supervisor {
                 };
                 let active = Arc::new(ActiveVersion::new(guest.clone(), &version));
                 deployment.set_module_status(ModuleStatus::Ready(active));
-                let may_run = self.db.quarantine.everything().is_none();
                 if let Some(consumer) = version.settings.consumer()
                     && record.state == DesiredState::Running
-                    && may_run
+                    && self.may_run()
                 {
                     launcher.start_consumer(consumer, &guest);
                 }

@@ -94,6 +94,7 @@ const PHRASES: &[(&str, &str, &str)] = &[
     ("erasure.start", "start an erasure", "started an erasure"),
     ("backup", "back up {}", "backed up {}"),
     ("clean", "clean the log of {}", "cleaned the log of {}"),
+    ("release", "release {}", "released {}"),
     ("clock.accept", "accept the clock of {}", "accepted the clock of {}"),
     ("secrets.reencrypt", "re-encrypt the secrets of {}", "re-encrypted the secrets of {}"),
     ("cluster.drain", "change whether a broker is drained", "changed whether a broker is drained"),

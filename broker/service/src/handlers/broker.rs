@@ -133,6 +133,16 @@ impl Handler for ops::ClockAccept {
     }
 }
 
+impl Handler for ops::Release {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Administrator
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().release(self.original_was_idle).await
+    }
+}
+
 impl Handler for ops::AuditLs {
     const COST: Cost = Cost::Large;
 

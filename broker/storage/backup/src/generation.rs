@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use logmill_model::{BackupRetention, Timestamp};
+use logmill_model::{BackupRetention, Restores, Timestamp};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
@@ -36,6 +36,9 @@ pub struct Generation {
     pub bytes: u64,
     /// The retention of its series, which the next backup inherits.
     pub keep: BackupRetention,
+    /// The restores in the history of its log.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub restores: Restores,
     /// The chunk with its [`FileList`].
     pub(crate) file_list: Chunk,
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use logmill_log::backup::{BackupSink, ClusterBackup, INCOMPLETE, Target};
 use logmill_log::storage::{DiskStorage, is_unused};
-use logmill_model::ShardId;
+use logmill_model::{Restores, ShardId};
 
 use crate::generation::StoredFile;
 use crate::store::create_directory;
@@ -21,7 +21,7 @@ impl Repository {
     ///
     /// A generation with one shard becomes a data directory. One with several becomes a
     /// [`ClusterBackup`]. No broker accepts either until it is complete, and an interrupted restore
-    /// of a data directory can be repeated.
+    /// of a data directory can be repeated. The result is [held](Restores).
     ///
     /// # Errors
     /// [`Error::Rejected`] unless the directory is empty, apart from a broker's keys;
@@ -33,6 +33,8 @@ impl Repository {
         on_progress: &mut dyn FnMut(u64),
     ) -> Result<(), Error> {
         let files = self.file_list(generation)?;
+        let held = generation.restores.restored(generation.created_ts);
+        let held = serde_json::to_vec(&held).expect("it has plain fields");
         let mut done = 0;
         let mut restore_shard = |files: &[StoredFile], to: &Path| {
             let mut target = open_target(to)?;
@@ -45,6 +47,9 @@ impl Repository {
                 }
                 target.end_file()?;
             }
+            target.begin_file(Restores::OBJECT, None)?;
+            target.write(&held)?;
+            target.end_file()?;
             Ok::<_, Error>(target.finish()?)
         };
 

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use bytes::Bytes;
 use logmill_log::FORMAT_VERSION;
 use logmill_log::backup::BackupSink;
-use logmill_model::{BackupRetention, ClusterId, Timestamp};
+use logmill_model::{BackupRetention, ClusterId, Restores, Timestamp};
 
 use crate::generation::{Chunk, FileList, StoredFile, chunk_object, random_hex};
 use crate::{Error, Generation, History, Repository};
@@ -158,6 +158,7 @@ impl Upload {
     pub fn finish(
         &mut self,
         cluster: ClusterId,
+        restores: Restores,
         keep: Option<BackupRetention>,
     ) -> Result<Completed, Error> {
         let list = serde_json::to_vec(&self.files).expect("it has plain fields");
@@ -183,6 +184,7 @@ impl Upload {
             files: self.files.files().count() as u64,
             bytes: self.files.files().map(StoredFile::bytes).sum(),
             keep,
+            restores,
             file_list,
         };
         self.repository.publish(&generation)?;

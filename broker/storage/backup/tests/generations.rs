@@ -12,7 +12,7 @@ use logmill_backup::{
     Verification,
 };
 use logmill_log::backup::BackupSink as _;
-use logmill_model::{ClusterId, Timestamp};
+use logmill_model::{ClusterId, Restores, Timestamp};
 use parking_lot::Mutex;
 
 const DAY_MS: u64 = 86_400_000;
@@ -170,7 +170,11 @@ impl Log {
         keep: Option<&str>,
     ) -> Result<Completed, Error> {
         let keep = keep.map(|keep| keep.parse().unwrap());
-        self.upload(repository, Verification::Sizes)?.finish(ClusterId([1; 16]), keep)
+        self.upload(repository, Verification::Sizes)?.finish(
+            ClusterId([1; 16]),
+            Restores::default(),
+            keep,
+        )
     }
 
     fn back_up(&mut self, repository: &Repository, keep: Option<&str>) -> Completed {
@@ -304,7 +308,9 @@ fn of_two_copies_that_back_up_at_once_only_one_continues_the_series() {
     let mut slower = original.clone().upload(&repository, Verification::Sizes).unwrap();
     let faster = original.back_up(&repository, None).generation;
 
-    assert!(slower.finish(ClusterId([1; 16]), Some("1".parse().unwrap())).is_err());
+    assert!(
+        slower.finish(ClusterId([1; 16]), Restores::default(), Some("1".parse().unwrap())).is_err()
+    );
     assert_eq!(repository.find(None).unwrap(), faster);
     assert_eq!(days(&repository), [1, 2]);
 }
@@ -335,7 +341,7 @@ fn a_damaged_chunk_is_detected_and_repaired_by_a_backup_that_reads_it() {
 
     log.upload(&repository, Verification::Contents)
         .unwrap()
-        .finish(ClusterId([1; 16]), None)
+        .finish(ClusterId([1; 16]), Restores::default(), None)
         .unwrap();
     repository.restore(&first, to.path(), &mut |_| {}).unwrap();
     let again = repository.restore(&first, to.path(), &mut |_| {}).unwrap_err();
@@ -353,7 +359,8 @@ fn archived_chunks_are_stored_again() {
         assert!(repository.verify(&first).unwrap_err().to_string().contains("is archived"));
 
         let mut upload = log.upload(&repository, verification).unwrap();
-        let second = upload.finish(ClusterId([1; 16]), None).unwrap().generation;
+        let second =
+            upload.finish(ClusterId([1; 16]), Restores::default(), None).unwrap().generation;
         assert_eq!(second.series, first.series);
         assert_eq!(restored(&repository, &second), log.sealed());
         assert_eq!(restored(&repository, &first), log.sealed());
@@ -368,7 +375,7 @@ fn an_unchanged_file_is_not_reused_once_it_is_archived() {
     upload.begin_file("segment", Some("1")).unwrap();
     upload.write(&vec![7; 100_000]).unwrap();
     upload.end_file().unwrap();
-    upload.finish(ClusterId([1; 16]), None).unwrap();
+    upload.finish(ClusterId([1; 16]), Restores::default(), None).unwrap();
 
     let mut reuse = || log.upload(&repository, Verification::Sizes).unwrap().reuse("segment", "1");
     assert_eq!(reuse(), Some(100_000));

@@ -19,6 +19,7 @@ mod meter;
 pub mod peers;
 mod read;
 pub mod repairs;
+pub mod restores;
 mod state_history;
 mod table_copies;
 mod topics;
@@ -54,6 +55,7 @@ use directory::Directory;
 use lanes::LaneCursors;
 use peers::Peers;
 use repairs::RepairPages;
+use restores::RestoreState;
 use watermarks::WatermarkSignals;
 
 pub use catalog_writer::{CatalogChange, CatalogWriter};
@@ -81,6 +83,7 @@ pub struct Database {
     pub clock: Clock,
     /// The parts of the shard, such as lanes, that are halted because internal records are lost.
     pub quarantine: Arc<Quarantine>,
+    pub restores: RestoreState,
 
     pub reader: Reader,
     /// The permits that limit concurrent disk reads for clients; see [`Reader::read_limited`]. A
@@ -201,6 +204,7 @@ impl Database {
             table_copies: Arc::new(table_copies),
             tasks: supervise_writers_of(sequencer.clone()),
             reads: Semaphore::new(READS_MAX),
+            restores: RestoreState::default(),
             cache: OnceLock::new(),
             states: parking_lot::Mutex::default(),
             watermarks: WatermarkSignals::default(),

@@ -141,6 +141,11 @@ pub enum Error {
     /// The cache of a module's state has failed, or is being rebuilt. Nothing is lost.
     #[error("the module's state is unavailable: {0}")]
     StateUnavailable(String),
+    /// The log was restored from a backup, and has not been released.
+    #[error(
+        "the broker was restored from a backup, and is held until an operator runs `logmill release`"
+    )]
+    Held,
     /// The requested data is corrupt on disk.
     #[error(transparent)]
     Corrupt(logmill_log::Error),
@@ -353,6 +358,7 @@ impl From<Error> for Fault {
             | Error::CorrectionsPending(_)
             | Error::StateNotReady(_)
             | Error::StateUnavailable(_)
+            | Error::Held
             | Error::ReadInterrupted
             | Error::ShardUnavailable { .. } => ErrorCode::Unavailable,
             Error::DamagedModule(_) => ErrorCode::ModuleRejected,

@@ -158,6 +158,7 @@ fn status() -> BrokerStatus {
         open_dead_letters: 6,
         clock_jump: None,
         clock_unconfirmed: None,
+        held: None,
         corrupt: Vec::new(),
         unreadable_webhook_secrets: Vec::new(),
         unreadable_access_keys: Vec::new(),

@@ -2,12 +2,13 @@
 //!
 //! A record has an account as its key, and `ID CENTS` as its value, optionally followed by `throws` or `later`. The module claims the
 //! ID, and posts `ID AMOUNT` to `/charges`. The receiver responds with the amount that it has booked, or with 402. The
-//! output is `ID AMOUNT`, or `ID declined`.
+//! output is `ID AMOUNT`, or `ID declined`. With `balance` in place of the cents, it charges the account's balance.
 //!
 //! | config | effect |
 //! |---|---|
 //! | `url` | the URL of the receiver, without a path |
 //! | `fee` | is added to each amount |
+//! | `bonus` | is added to the balance with each payment |
 //! | `rates` | each amount is multiplied by the row `rate` of the table `rates` |
 //! | `quotes` | a safe call to `/quote` precedes the charge |
 //! | `token` | is sent in the header `x-token` of the charge |
@@ -47,11 +48,16 @@ impl StreamModule for Payer {
                 if let Claim::Seen(_) = idempotency::claim_key(id) {
                     return Ok(Verdict::drop("duplicate"));
                 }
-                let booked = self.charge(id, cents.parse()?)?;
+                let cents = match cents {
+                    "balance" => BALANCE.get()?.unwrap_or(0),
+                    cents => cents.parse()?,
+                };
+                let booked = self.charge(id, cents)?;
                 if self.has("faulty") && rest == ["throws"] {
                     return Err(Error::new("scripted"));
                 }
-                BALANCE.update(|balance| *balance += booked.unwrap_or(0))?;
+                let bonus = self.config.parse::<u64>("bonus")?.unwrap_or(0);
+                BALANCE.update(|balance| *balance += booked.unwrap_or(0) + bonus)?;
                 booked.map_or_else(|| format!("{id} declined"), |amount| format!("{id} {amount}"))
             }
             _ => return Err(Error::new("expected an ID and cents")),

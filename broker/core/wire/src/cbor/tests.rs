@@ -386,6 +386,7 @@ fn every_response_round_trips() {
         }],
         backup: Some(crate::BackupProgress { done_bytes: 1, total_bytes: 2 }),
         clock_unconfirmed: None,
+        held: None,
         clock_jump: Some(crate::ClockJump { wall: Timestamp(9), believed: Timestamp(8) }),
         topics: vec![topic()],
         deployments: vec![deployment()],

@@ -841,6 +841,9 @@ pub struct BrokerStatus {
     pub clock_jump: Option<ClockJump>,
     /// The reason why time-based retention is suspended after a restart of the machine, if it is.
     pub clock_unconfirmed: Option<UnconfirmedClock>,
+    /// The time of the backup from which the log was restored, while it is held.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub held: Option<Timestamp>,
     /// The damaged parts of the log that the broker has found so far.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub corrupt: Vec<CorruptionDescription>,

@@ -8,7 +8,7 @@
 
 use logmill_model::{
     BudgetKind, CATALOG_REPAIR_EFFECT, CorruptOffsets, CorruptionDescription, DeploymentName,
-    DiskLevel, RepeatRule, World, format_duration, named_enum,
+    DiskLevel, RepeatRule, World, counted, format_duration, named_enum,
 };
 
 use crate::{
@@ -33,6 +33,8 @@ named_enum! {
         DiskCritical = "disk critical",
         /// The disk is full, so new records are rejected.
         DiskFull = "disk full",
+        /// The log was restored from a backup, and nothing runs until an operator releases it.
+        Held = "held",
         /// Files of the log are damaged.
         Corrupt = "corrupt",
         /// The webhook secret of a topic or the access key of a token cannot be decrypted.
@@ -112,6 +114,7 @@ impl BrokerStatus {
     pub fn problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
         problems.extend(self.disk_problem());
+        problems.extend(self.hold_problem());
         if let Some(jump) = &self.clock_jump {
             let text = format!(
                 "the system clock reads {}, the broker uses {}; correct the system clock, or run `logmill clock accept`",
@@ -177,6 +180,25 @@ impl BrokerStatus {
         problems.extend(self.dead_letter_problems());
         problems.sort_by_key(|problem| problem.kind);
         problems
+    }
+
+    /// Says that a restored broker is held, what waits for its release, and how to release it.
+    fn hold_problem(&self) -> Option<Problem> {
+        let backup = self.held?.to_rfc3339();
+        let mut text = format!(
+            "restored from a backup of {backup}; nothing runs, and no record is accepted; once the original is stopped for good, run `logmill release`"
+        );
+        for deployment in &self.deployments {
+            let lag: u64 = deployment.lanes.iter().map(|lane| lane.lag).sum();
+            if lag > 0 {
+                text = format!(
+                    "{text}\n{} has {} to process",
+                    deployment.name,
+                    counted(lag, "record")
+                );
+            }
+        }
+        Some(Problem::for_broker(ProblemKind::Held, text))
     }
 
     /// Returns a problem if the disk is so full that the broker rejects writes.

@@ -54,6 +54,7 @@ impl Schedules {
         let ScheduleRequest { topic, partition, mut record, deliver } = request;
         let db = &self.db;
         self.require_schedules()?;
+        db.restores.require_released()?;
         db.committer.check_space(CommitClass::Produce)?;
         self.topics.open(&topic).await?;
         db.views.catalog().require_ordinary(&topic)?;

@@ -214,6 +214,7 @@ async fn a_restored_backup_retains_the_records_of_a_group_without_an_offset() {
     drop(engine);
 
     let engine = start_on_disk(backup.path()).await;
+    engine.release(false).await.unwrap();
     assert_eq!(pass(&engine).await, 0);
     let join = GroupPoll { wait_ms: 2000, ..first_poll() };
     let mut assigned = Vec::new();

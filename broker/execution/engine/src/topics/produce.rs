@@ -280,6 +280,7 @@ impl Topics {
     ) -> BoxFuture<'a, Result<Producing, Error>> {
         Box::pin(async move {
             let db = &self.db;
+            db.restores.require_released()?;
             let traced = TracedProduce::begin(self, topic, &request.batches).await?;
             if !db.peers.is_current() {
                 Box::pin(db.peers.wait_until_current()).await?;

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use logmill_model::{FirstTry, HttpCall, PartitionId, Timestamp};
+use logmill_catalog::egress::access::HttpAccess;
+use logmill_model::{FirstTry, HttpCall, PartitionId, Restores, Timestamp};
 use logmill_state::internal::{CallHistory, CallStart, CallState, RecordPosition};
 use logmill_state::store::LaneState;
 
@@ -32,7 +33,7 @@ pub(crate) struct OutgoingCall {
     pub(crate) tries: Tries,
     /// Whether the call is [stored as started](crate::lanes::call_starts).
     pub(crate) may_start: bool,
-    /// Whether the deployment was repaired after the call was made, so that it may be wrong.
+    /// Whether the module or its configuration has changed, or was repaired, since the call was made.
     pub(crate) is_outdated: bool,
     /// The time from which on the request's credentials may have expired; `None` if it has already got
     /// [new ones](super::refresh), or serves to get them.
@@ -90,8 +91,21 @@ impl OutgoingCall {
         }
     }
 
+    /// Notes that the original of a restored log may have sent this unsafe call, if its record is old enough.
+    pub(crate) fn account_for(
+        &mut self,
+        restores: &Restores,
+        history: &CallHistory,
+        access: &HttpAccess,
+    ) {
+        let rule = access.rule(&self.host).filter(|_| !self.is_safe);
+        if let Some((rule, ts)) = rule.zip(restores.first_chance(history.earliest)) {
+            self.may_have_begun(rule.first_try(ts));
+        }
+    }
+
     /// Notes that this try may have arrived, besides any that are known.
-    pub(crate) fn may_have_begun(&mut self, first: FirstTry) {
+    fn may_have_begun(&mut self, first: FirstTry) {
         self.tries.may_have_arrived = true;
         self.tries.first = self.tries.first.filter(|known| known.ts <= first.ts).or(Some(first));
     }

@@ -429,7 +429,7 @@ impl PendingCalls {
     }
 
     /// Waits until a call is durably stored as started, and asks its lane to store `first` unless it
-    /// is. Returns `false` if that takes too long, or if a repair has outdated the call meanwhile.
+    /// is. Returns `false` if that takes too long, or if the call has been outdated meanwhile.
     pub(crate) async fn wait_for_start(&self, taken: &TakenCall, first: FirstTry) -> bool {
         let OutgoingCall { lane, record, ticket, .. } = *taken.call;
         let (waiting, started) = oneshot::channel();

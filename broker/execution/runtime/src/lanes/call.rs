@@ -443,7 +443,7 @@ impl Consumer {
         });
 
         let origin = Origin { edited_ts: None, ..self.origin(call, reset_ts) }.encode(0);
-        RunEnd { stage, input, origin, repair: 0, reserved_claims }
+        RunEnd { stage, input, origin, basis: 0, reserved_claims }
     }
 
     /// Begins an invocation: starts the record in `store`, checks it, and claims its idempotency

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_catalog::egress::access::HttpAccess;
-use logmill_model::{LaneId, PartitionId};
+use logmill_model::{LaneId, PartitionId, Restores};
 use logmill_state::database::Database;
 use logmill_state::delivery::LaneDelivery as _;
 use logmill_state::internal::{CallHistory, CallStart, RecordPosition};
@@ -37,16 +37,18 @@ use crate::limits::{
 pub(crate) struct HttpCallsLoader {
     /// The partitions that each lane reads. A lane's first partition identifies its state.
     lanes: Vec<Vec<PartitionId>>,
-    /// The number of the deployment's last repair; 0 if there was none. A repair restarts the lanes.
-    pub(super) last_repair: u64,
+    /// The current value for [`CallHistory::basis`]. The lanes restart when it changes.
+    pub(super) basis: u64,
+    /// The restores of the shard. They change only before its lanes start.
+    pub(super) restores: Restores,
     /// Held while one lane loads the calls for all.
     loading: Mutex<()>,
     is_loaded: watch::Sender<bool>,
 }
 
 impl HttpCallsLoader {
-    pub(crate) fn new(lanes: Vec<Vec<PartitionId>>, last_repair: u64) -> Self {
-        Self { lanes, last_repair, ..Self::default() }
+    pub(crate) fn new(lanes: Vec<Vec<PartitionId>>, basis: u64, restores: Restores) -> Self {
+        Self { lanes, basis, restores, ..Self::default() }
     }
 
     /// Waits until one of the lanes has loaded the HTTP calls.
@@ -87,7 +89,8 @@ impl HttpCallsLoader {
                 let since = history.awaited().map_or(now, |call| call.now.min(now));
                 if let Some(mut call) = OutgoingCall::new(lane, &state, record, &history, since) {
                     call.inherit(start);
-                    call.is_outdated = history.repair != self.last_repair;
+                    call.account_for(&self.restores, &history, access);
+                    call.is_outdated = history.basis != self.basis;
                     awaited.push(call);
                 }
                 tokio::task::coop::consume_budget().await;

@@ -335,6 +335,7 @@ impl Bench {
             calls_loader: Arc::new(http_calls::HttpCallsLoader::new(
                 vec![inputs.iter().map(|input| input.0.source).collect()],
                 0,
+                logmill_model::Restores::default(),
             )),
         };
         let driver = |input: &(LaneId, &str)| {

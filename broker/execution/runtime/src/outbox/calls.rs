@@ -254,6 +254,10 @@ impl CallSender {
         let TakenCall { call, tries, .. } = &taken;
         let kib = (call.request_bytes / 1024).min(SENDER_KIB_MAX);
         let _memory = self.outbox.memory.acquire_many(kib).await;
+        // The host may have forgotten the key during that wait.
+        if let Some(end) = self.end_without_try(&taken, self.clock.now()) {
+            return attempt.answer(end);
+        }
 
         let stored = match read_request(call) {
             Ok(stored) => stored,

@@ -110,9 +110,11 @@ impl<'a> Launcher<'a> {
         let lanes = group_inputs(planned, stream);
         let partitions =
             lanes.iter().map(|inputs| inputs.iter().map(|input| input.id.source).collect());
-        let last_repair =
-            db.views.replays().repairs_of(self.record.id).next_back().map_or(0, |(id, _)| id.0);
-        let calls_loader = Arc::new(HttpCallsLoader::new(partitions.collect(), last_repair));
+        let calls_loader = Arc::new(HttpCallsLoader::new(
+            partitions.collect(),
+            self.basis_of_calls(),
+            db.restores.get(),
+        ));
         self.start_sweep(consumer, &lanes, &calls_loader);
 
         let instances = Arc::default();
@@ -145,6 +147,16 @@ impl<'a> Launcher<'a> {
 
         self.start_requests(consumer, calls_loader);
         self.deployment.set_lanes(Lanes { cancel: guest.cancel.clone(), ..self.lanes });
+    }
+
+    /// Hashes what may change the calls that the module makes for a record: its code, its
+    /// configuration, and the last repair of its state.
+    fn basis_of_calls(&self) -> u64 {
+        let replays = self.supervisor.db.views.replays();
+        let repair = replays.repairs_of(self.record.id).next_back().map(|(id, _)| id.0);
+        let basis = (self.version.digest, &self.version.settings.config, repair);
+        let basis = serde_json::to_vec(&basis).expect("it has plain fields");
+        logmill_state::seed::key_hash(Some(&basis), logmill_model::Offset::ZERO)
     }
 
     /// Starts the task that finds the HTTP call histories of these lanes that no record needs any

@@ -18,7 +18,7 @@ use logmill_log::{
     Error, ExpectedState, LogFuture, LogStore, Objects, OnFatal, OpenLog, Recovered, Stats,
     TimeCorrections,
 };
-use logmill_model::{Csn, DiskUsage, Epoch, ShardId, Timestamp};
+use logmill_model::{Csn, DiskUsage, Epoch, Restores, ShardId, Timestamp};
 use logmill_state::split::{self, Split};
 use logmill_task::{spawn_essential, spawn_expendable};
 use parking_lot::Mutex;
@@ -356,7 +356,7 @@ impl SlateStore {
         Ok(epoch)
     }
 
-    /// Copies the log `source` and its modules into this shard. With a `split`, copies only this
+    /// Copies the log `source`, its modules and its [`Restores`] into this shard. With a `split`, copies only this
     /// shard's part of it. An interrupted copy is continued.
     ///
     /// The caller must have created the bucket's `restoring` object, which keeps brokers from
@@ -375,8 +375,9 @@ impl SlateStore {
             import::import(&shared, slice, source, split.map(|split| (split, self.shard))).await?;
             let objects = &source.objects;
             let copies = self.objects();
-            for name in objects.list(MODULES).await? {
-                let name = format!("{MODULES}/{name}");
+            let modules = objects.list(MODULES).await?;
+            let modules = modules.iter().map(|name| format!("{MODULES}/{name}"));
+            for name in modules.chain([Restores::OBJECT.to_owned()]).collect::<Vec<_>>() {
                 if let Some(bytes) = objects.get(&name).await? {
                     copies.put(&name, bytes).await?;
                 }

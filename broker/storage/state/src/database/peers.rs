@@ -154,6 +154,8 @@ logmill_wire::request_table! {
     Erasures: erasures(ids: Vec<ErasureId>) -> Vec<ErasureStatus>;
     /// Makes the receiver complete the full pass with this number, or its next one.
     Clean: clean(pass: Option<u64>) -> Box<CleanProgress>;
+    /// Releases the receiver if it is held after a restore.
+    EndHold: end_hold(was_idle: bool) -> ();
 }
 
 /// A step of a Kafka transaction that one shard asks another to run.

@@ -44,9 +44,9 @@ pub struct CallHistory {
     /// which an operator has consented to repeat them.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub earliest: Timestamp,
-    /// The number of the deployment's last repair when the last call was made; 0 if there was none.
+    /// A hash of the module, configuration and last repair under which the last call was made.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
-    pub repair: u64,
+    pub basis: u64,
     /// Whether the record is waiting, being retried, dead-lettered or finished.
     pub stage: CallStage,
     /// The calls, in the order in which the handler has made them.

@@ -110,7 +110,7 @@ impl Run {
 
         let reset_ts = self.deliveries[call.at.input].cursor().reset_ts;
         let end = self.context.run_end(call, decision, reset_ts, claims.reserved.clone());
-        let end = RunEnd { repair: self.context.calls_loader.last_repair, ..end };
+        let end = RunEnd { basis: self.context.calls_loader.basis, ..end };
         let (history, history_bytes) = match self.store.store_history(end) {
             Ok(stored) => stored,
             Err(error) => {
@@ -131,7 +131,11 @@ impl Run {
         let lane = self.context.spec().source;
         let state = self.context.deployment_store.lane(lane);
         let next = OutgoingCall::new(lane, &state, record, &history, call.now);
-        let next = next.map(|next| self.store_start(call, next));
+        let next = next.map(|mut next| {
+            let restores = &self.context.calls_loader.restores;
+            next.account_for(restores, &history, &self.context.call_rules.access);
+            self.store_start(call, next)
+        });
         let is_finished = history.stage == CallStage::Finished;
         // The next record may be a resend of this one, which must find the keys free.
         self.result.frees_claims |= claims.are_given_up;

@@ -108,8 +108,8 @@ pub struct RunEnd {
     /// The value for [`CallHistory::origin`], from which the idempotency keys of the calls are
     /// derived. A history that already has one keeps it.
     pub origin: String,
-    /// The value for [`CallHistory::repair`].
-    pub repair: u64,
+    /// The value for [`CallHistory::basis`].
+    pub basis: u64,
     /// The idempotency keys that the record has claimed, and that stay reserved for it while it
     /// waits, so that its duplicates are skipped.
     pub reserved_claims: Vec<Fingerprint>,
@@ -560,7 +560,7 @@ impl<C> Buffered<C> {
                 after.earliest = descent.lineage.earliest;
             }
         }
-        after.repair = end.repair;
+        after.basis = end.basis;
 
         // The stored history may also be that of an earlier pass over the same offset.
         let mut writer = HistoryWriter { state: &mut self.state, record, bytes: 0 };
