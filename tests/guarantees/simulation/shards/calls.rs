@@ -8,11 +8,12 @@
 //! While records wait for their calls, the bank fails, shards crash or are split, the table and the version change, duplicates
 //! arrive, and an operator edits, redrives and repairs. The invariants are:
 //!
-//! 1. The bank books each payment at most once, and all tries with one idempotency key have the same body.
+//! 1. The bank books each payment at most once, and all tries that reach it with one key have the same body.
 //! 2. Each booked charge belongs to a waiting record, an output, or an open dead letter that lists it.
 //! 3. An unchanged version replays without differences, and sends nothing.
 
 mod bank;
+mod restores;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -64,7 +65,8 @@ fn each_payment_is_charged_once() {
         drive(seed, if seed % 4 == 1 { SHARDS } else { 1 }, async |driver: &mut Driver| {
             // Without a scope of one key, the duplicates of a payment arrive in other lanes, and the module cannot be spread.
             let scope = if seed % 2 == 0 { IdempotencyScope::Topic } else { IdempotencyScope::Key };
-            let mut run = Box::pin(Run::start(driver, events, scope)).await?;
+            let mut run =
+                Box::pin(Run::start(driver, events, scope, RepeatRule::assumed())).await?;
             Box::pin(run.with_changing_versions()).await?;
             if seed % 4 == 3 {
                 Box::pin(run.split()).await?;
@@ -103,8 +105,9 @@ impl<'a> Run<'a> {
         driver: &'a mut Driver,
         events: &'a mut Events,
         scope: IdempotencyScope,
+        rule: RepeatRule,
     ) -> Checked<Self> {
-        let bank = Bank::new(driver.rng.fork());
+        let bank = Bank::new(driver.rng.fork(), driver.clock.clone());
         let spills = driver.rng.once_in(4);
         for machine in &mut driver.machines {
             machine.http_client = Some(Arc::new(bank.clone()));
@@ -124,7 +127,7 @@ impl<'a> Run<'a> {
             config: Some(config(0, false)),
             idempotency_scope: Some(scope),
             allow_http: Some(vec![bank::HOST.to_owned()]),
-            http_repeat: Some(vec![(bank::HOST.to_owned(), RepeatRule::assumed())]),
+            http_repeat: Some(vec![(bank::HOST.to_owned(), rule)]),
             http_max_attempts: Some(2),
             ..request.patch
         };
@@ -300,7 +303,7 @@ impl Run<'_> {
     async fn redrive(&mut self, letter: &Letter) -> Checked {
         self.driver.history.push(format!("redrive {letter:?}"));
         let has_changed = letter.reason == FailureReason::CallChanged;
-        self.events.count(if has_changed { "call-changed" } else { "redrive" });
+        self.events.count_if_required(if has_changed { "call-changed" } else { "redrive" });
         let redrive = ops::DlqRedrive {
             name: deployment(NAME),
             partition: letter.partition,
@@ -389,16 +392,16 @@ impl Run<'_> {
         self.bank.books().booked.values().copied().collect()
     }
 
-    fn check_charges(&self) -> Checked {
+    fn check_booked_once(&self) -> Checked {
         let payments = self.booked().len();
-        let books = self.bank.books();
-        ensure!(
-            books.booked.len() == payments,
-            "a payment is booked at most once",
-            "{:?}",
-            books.booked
-        );
-        for (key, bodies) in &books.bodies {
+        let booked = &self.bank.books().booked;
+        ensure!(booked.len() == payments, "a payment is booked at most once", "{booked:?}");
+        Ok(())
+    }
+
+    fn check_charges(&self) -> Checked {
+        self.check_booked_once()?;
+        for (key, bodies) in &self.bank.books().bodies {
             let is_constant = bodies.iter().all(|body| *body == bodies[0]);
             ensure!(is_constant, "a call never changes", "{key}: {bodies:?}");
         }

@@ -1,4 +1,5 @@
 //! The receiver of the payer's calls. It books a charge once for each idempotency key, and fails at random.
+//! It may forget keys, or ignore them.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -9,6 +10,8 @@ use logmill_log::TaskFuture;
 use logmill_model::Secret;
 use logmill_tests::{Rng, pause};
 
+use crate::broker::clock::MockClock;
+
 pub(super) const HOST: &str = "bank.example.com";
 
 #[derive(Clone)]
@@ -16,14 +19,19 @@ pub(super) struct Bank(Arc<Mutex<Books>>);
 
 pub(super) struct Books {
     rng: Rng,
+    clock: MockClock,
+    /// How long it remembers a key, in milliseconds.
+    pub(super) memory_ms: u64,
+    /// When each key that it remembers was first booked, and the number of that booking.
+    keys: BTreeMap<String, (u64, u64)>,
     /// Whether tries fail at random.
     pub(super) is_failing: bool,
     /// The number of all tries so far.
     pub(super) tries: u64,
-    /// The bodies of all tries of charges, by their idempotency key.
+    /// The bodies of all tries that have reached it, by their idempotency key.
     pub(super) bodies: BTreeMap<String, Vec<String>>,
-    /// The payment and the amount of each booked charge, by its idempotency key.
-    pub(super) booked: BTreeMap<String, (u64, u64)>,
+    /// The payment and the amount of each booked charge, by the number of its try.
+    pub(super) booked: BTreeMap<u64, (u64, u64)>,
 }
 
 /// What becomes of one try.
@@ -53,9 +61,12 @@ pub(super) fn declines(id: u64) -> bool {
 }
 
 impl Bank {
-    pub(super) fn new(rng: Rng) -> Self {
+    pub(super) fn new(rng: Rng, clock: MockClock) -> Self {
         Self(Arc::new(Mutex::new(Books {
             rng,
+            clock,
+            memory_ms: u64::MAX,
+            keys: BTreeMap::new(),
             is_failing: false,
             tries: 0,
             bodies: BTreeMap::new(),
@@ -76,7 +87,11 @@ impl Books {
         if declines(id) {
             return response(402, "declined");
         }
-        let (_, amount) = self.booked.entry(idempotency_key.to_owned()).or_insert((id, amount));
+        let now_ms = self.clock.now_ms();
+        self.keys.retain(|_, (since_ms, _)| now_ms - *since_ms < self.memory_ms);
+        let (_, number) =
+            self.keys.entry(idempotency_key.to_owned()).or_insert((now_ms, self.tries));
+        let (_, amount) = self.booked.entry(*number).or_insert((id, amount));
         response(200, &amount.to_string())
     }
 }
@@ -92,9 +107,12 @@ impl HttpClient for Bank {
 
         let mut books = self.books();
         books.tries += 1;
-        books.bodies.entry(key.to_owned()).or_default().push(body.clone());
         let index = if books.is_failing { books.rng.between(0, 7) } else { 0 };
-        let result = match FATES[index as usize] {
+        let fate = FATES[index as usize];
+        if !matches!(fate, Fate::Refused) {
+            books.bodies.entry(key.to_owned()).or_default().push(body.clone());
+        }
+        let result = match fate {
             Fate::Responds => Ok(books.process(key, &body)),
             Fate::Refused => Err(HttpError::Unreachable("connection refused".to_owned())),
             Fate::Unavailable => Ok(response(503, "")),
