@@ -19,22 +19,22 @@ pub(crate) async fn write(program: Program, rule: Option<&str>, to: &Path) {
     let log = DataDir::new();
     let broker = Broker::start_with(program, Store::Directory.new_setup(&log)).await;
     broker
-        .deploy("first", World::Consumer, &guest("scripted").await, "--on in --out payments")
+        .deploy("first", World::Consumer, &guest("stateful").await, "--on in --out payments")
         .await;
     let rule = rule.map(|rule| format!(" --http-repeat {address}={rule}")).unwrap_or_default();
     let flags = format!(
-        "--on payments --out results --allow-private --allow-http {address}{rule} --http-concurrency 1 --max-attempts 1 --config url=http://{address} --config delay=3600000"
+        "--on payments --out results --allow-private --allow-http {address}{rule} --http-concurrency 1 --max-attempts 1 --config url=http://{address} --config delay=5000"
     );
     let module = guest("payer").await;
     broker.deploy("payer", World::Consumer, &module, &format!("{flags} --config fee=none")).await;
     produce(&broker, "in", "dead letter", &["4 100"]).await;
     broker.described("payer", |payer| payer.counts.dead_lettered == 1).await;
     broker.deploy("payer", World::Consumer, &module, "--remove-config fee").await;
-    produce(&broker, "in", "timer", &["0 100 later"]).await;
     produce(&broker, "in", "started", &["1 100"]).await;
     hanging.received(1).await;
     produce(&broker, "in", "unstarted", &["2 100"]).await;
-    broker.described("payer", |payer| payer.counts.calls == 2).await;
+    produce(&broker, "in", "timer", &["0 100 later"]).await;
+    broker.described("payer", |payer| (payer.counts.calls, payer.counts.done) == (2, 1)).await;
     broker.run("module pause payer").await.ok();
     produce(&broker, "in", "unprocessed", &["3 100"]).await;
     broker.settled("first").await;

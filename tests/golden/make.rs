@@ -22,7 +22,7 @@ use logmill_tests::{DataDir, Program, files};
 #[tokio::main]
 async fn main() {
     let binary = PathBuf::from(
-        std::env::args_os().nth(1).expect("usage: golden LOGMILL_BINARY [31-effects]"),
+        std::env::args_os().nth(1).expect("usage: golden LOGMILL_BINARY [31-effects GUESTS]"),
     );
     let dir = DataDir::new();
     let to = dir.path();
@@ -56,9 +56,13 @@ fn pack(dir: &Path, archive: &Path) {
     builder.into_inner().unwrap().finish().unwrap();
 }
 
-/// Builds a guest and blanks the directory of its dependencies, which panic messages contain.
+/// Builds a guest, or takes it from the directory of the third argument. Blanks the directory of its
+/// dependencies, which panic messages contain.
 async fn guest(name: &'static str) -> PathBuf {
-    let built = logmill_tests::guest(name).await;
+    let built = match std::env::args_os().nth(3) {
+        Some(directory) => Path::new(&directory).join(format!("{name}.wasm")),
+        None => logmill_tests::guest(name).await,
+    };
     let mut component = std::fs::read(&built).unwrap();
     let registries = std::env::var_os("CARGO_HOME")
         .map_or_else(|| std::env::home_dir().unwrap().join(".cargo"), PathBuf::from)

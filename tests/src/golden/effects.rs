@@ -16,15 +16,16 @@ pub const RECEIVER: SocketAddr =
 /// The name of the archive that a broker of format 31 has written with only this data.
 pub const FORMAT_31: &str = "31-effects";
 
-const HOUR_MS: u64 = 3_600_000;
+/// How long after the data was written it is finished, in milliseconds. Its timer is due by then.
+const LATER_MS: u64 = 60_000;
 
-/// Lets `program` finish a copy of the data at `path`, two hours after it was written. Returns the
+/// Lets `program` finish a copy of the data at `path`. Only a test's broker has its clock set. Returns the
 /// broker, and the idempotency key of each of its five charges by its body.
 pub async fn finish(program: Program, path: &Path) -> (Broker, BTreeMap<String, String>) {
     let booked = Arc::new(|_: &_, _| Reply::Status(200, "", "100".to_owned()));
     let receiver = Receiver::start_at(RECEIVER, Arc::default(), booked).await;
     let time = std::fs::read_to_string(path.with_extension("time")).unwrap();
-    let later = time.trim().parse::<u64>().unwrap() + 2 * HOUR_MS;
+    let later = time.trim().parse::<u64>().unwrap() + LATER_MS;
     let log = DataDir::copy_of(path).copy_of_log();
     let mut setup = Store::Directory.setup(&log);
     setup.variables.push((START_TIME_VARIABLE.to_owned(), later.to_string()));
