@@ -1,5 +1,6 @@
 //! Starts the work of a restored shard, once an operator releases it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::Executor;
@@ -14,12 +15,19 @@ impl Executor {
         run_to_completion(async move {
             let Reconciler { db, supervisor, replays, .. } = &reconciler;
             let _change = supervisor.control.begin().await;
-            if !db.restores.release(&*objects, db.clock.now(), was_idle).await? {
+            let names: BTreeSet<_> =
+                db.views.catalog().deployments().map(|(name, _)| name.clone()).collect();
+            if db.restores.held().is_none() {
                 return Ok(());
             }
-            let names = db.views.catalog().deployments().map(|(name, _)| name.clone()).collect();
-            reconciler.refresh(names).await;
-            replays.resume_all();
+            // No worker could use a queue so far, so none may expire for that.
+            for deployment in names.iter().filter_map(|name| supervisor.get(name)) {
+                deployment.sessions.restart_idle_time(db.clock.now());
+            }
+            if db.restores.release(&*objects, db.clock.now(), was_idle).await? {
+                reconciler.refresh(names).await;
+                replays.resume_all();
+            }
             Ok(())
         })
         .await

@@ -12,7 +12,7 @@ use logmill_state::fingerprints::Fingerprint;
 /// What one attempt at a record or timer descends from.
 #[derive(Debug, Clone, Copy)]
 pub struct Descent {
-    /// The lineage of the record [as this deployment reads it](as_read).
+    /// The lineage of the record as this deployment reads it.
     pub lineage: Lineage,
     /// Whether the record predates lineages, so that its own requests keep the keys that derive from
     /// their [origin](super::origin).
