@@ -504,19 +504,17 @@ impl Search<'_> {
         let is_delayed = self.read.partition == PartitionId::SCHEDULES;
         let schedule_id = if is_delayed { ScheduleRecord::id_of(&record) } else { None };
         let Some(mut write) = self.decode(record) else { return };
-        let origin = write
-            .record
-            .headers
-            .iter()
-            .find(|header| header.is_control(HttpOutput::ORIGIN_HEADER))
-            .cloned();
+        // The idempotency key of a request derives from these.
+        let identity = [HttpOutput::ORIGIN_HEADER, HttpOutput::KEY_HEADER].map(|name| {
+            write.record.headers.iter().find(|header| header.is_control(name)).cloned()
+        });
         write.record.headers.retain(|header| !header.is_reserved());
 
         let (hashes, mut context) = hashes_without_context(&mut write);
         for (index, output) in self.wanted.iter_mut().enumerate().skip(self.next) {
             if let Some(added) = hashes.iter().position(|both| both.contains(&output.hash)) {
                 write.record.headers.extend(context.drain(added..).rev());
-                write.record.headers.extend(origin);
+                write.record.headers.extend(identity.into_iter().flatten());
                 output.record = Some(write.record);
                 output.schedule_id = schedule_id;
                 output.hops = envelope.hops;

@@ -386,8 +386,7 @@ impl Consumer {
             Lineage { earliest, ..root }
         };
         let own = call.lineage.unwrap_or_else(root);
-        let lineage =
-            self.seed_key.extend(as_read(own, &call.record, source.topic, call.hops, reset_ts));
+        let lineage = self.seed_key.extend(as_read(own, source.topic, call.hops, reset_ts));
         Descent { lineage, has_old_keys: call.lineage.is_none(), reset_ts, first_claim: None }
     }
 

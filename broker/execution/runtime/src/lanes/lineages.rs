@@ -7,6 +7,7 @@ use logmill_state::views::catalog::CatalogCopy;
 
 use super::call::{Call, Consumer};
 use super::stream::TIMERS;
+use crate::requests::descent::of_record;
 
 /// Which of the topics that a lane writes lead to HTTP requests.
 #[derive(Debug, Default)]
@@ -44,6 +45,7 @@ impl LineageNeeds {
         if !self.has_any {
             return;
         }
+        let stored = stored.map(|stored| of_record(stored, &call.record));
         // A timer without a lineage keeps the keys of its first attempt.
         let is_timer = consumer.stream.is_some() && call.at.input == TIMERS;
         let source = consumer.inputs[call.at.input].source;

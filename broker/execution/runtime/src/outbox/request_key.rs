@@ -71,7 +71,7 @@ impl KeyScope {
 
         let edited = edited_ts.unwrap_or_default().0.to_be_bytes();
         if let Some(lineage) = lineage {
-            let hash = as_read(lineage, record, source.topic, hops, reset_ts).hash;
+            let hash = as_read(lineage, source.topic, hops, reset_ts).hash;
             return keys.derive_uuid(&[&b"webhook/"[..], &hash, &edited].concat());
         }
         // A webhook on a dead-letter topic also sees the headers of requests, on records of other

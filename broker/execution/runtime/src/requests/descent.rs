@@ -23,19 +23,23 @@ pub struct Descent {
     pub first_claim: Option<Fingerprint>,
 }
 
+/// Returns the lineage of a record from the one that is `stored` in its header. The dead letter of a
+/// binding has its original's header, so this step tells those of several bindings apart.
+pub(crate) fn of_record(stored: Lineage, record: &impl RecordView) -> Lineage {
+    DeadLetter::deployment_of(record).map_or(stored, |name| stored.step(&[b"failed in", name]))
+}
+
 /// Extends the lineage of a record by its delivery from `topic`, after this many `hops`. A binding
 /// copies a lineage unchanged, so this step tells the copies apart.
 pub(crate) fn as_read(
     lineage: Lineage,
-    record: &impl RecordView,
     topic: TopicId,
     hops: u8,
     reset_ts: Option<Timestamp>,
 ) -> Lineage {
     let reset_ts = reset_ts.unwrap_or_default();
     let numbers = [topic.0, hops.into(), reset_ts.0].map(u64::to_be_bytes);
-    let failed_in = DeadLetter::deployment_of(record).unwrap_or_default();
-    lineage.step(&[b"read", numbers.as_flattened(), failed_in]).not_before(reset_ts)
+    lineage.step(&[b"read", numbers.as_flattened()]).not_before(reset_ts)
 }
 
 impl Descent {
@@ -88,7 +92,7 @@ impl Descent {
 
 #[cfg(test)]
 mod tests {
-    use logmill_model::{Offset, PartitionId, Record};
+    use logmill_model::{Offset, PartitionId};
 
     use super::*;
 
@@ -96,7 +100,7 @@ mod tests {
 
     fn descent(offset: u64) -> Descent {
         let root = Lineage::at(PartitionId::new(TopicId(70), 3), Offset(offset), Timestamp(5));
-        let lineage = as_read(root, &Record::default(), TopicId(70), 0, None);
+        let lineage = as_read(root, TopicId(70), 0, None);
         let first_claim = Some(Fingerprint::from_key(b"order-17"));
         Descent { lineage, has_old_keys: false, reset_ts: None, first_claim }
     }
@@ -110,16 +114,16 @@ mod tests {
         assert_eq!(
             steps.map(|step| hex::encode(step.hash)),
             [
-                "b0c53d9a3c3660314c24f9215a9699df",
-                "4892e1888c63fca4e5f08e1211c99c05",
-                "e3bd5e489a3aea96dc0194dc72ab8561"
+                "044efe71b70a1562bc99a5e0d807ec70",
+                "c2eb16abefecf9a38f17b6757b7052c0",
+                "31a2fe1b73fa02ae8c214a08b08e48ea"
             ]
         );
         let rule = RepeatRule::assumed();
         let keys = [None, Some(&rule)].map(|rule| descent.request_key(0, rule, DAY_MS));
         assert_eq!(
             keys.map(Option::unwrap),
-            ["7af8519f065bb3ba94ea42459bb0ff05", "40792bc41c046b7e5421f2fb"]
+            ["824c91865ac0c3b712228b035440172e", "40792bc41c046b7e5421f2fb"]
         );
     }
 

@@ -329,7 +329,7 @@ impl<C: CallClaims> Buffered<C> {
     /// the deployment has no rule for that host, or if the request has no place for the key.
     fn choose_key(
         &self,
-        history: &CallHistory,
+        open: &OpenHistory,
         call: &HttpCall,
         host: &str,
     ) -> Result<CallKey, StateError> {
@@ -350,11 +350,14 @@ impl<C: CallClaims> Buffered<C> {
 
         // Each refusal has used up one key, also if it was that of an earlier record with this claim.
         let mut keys = (0..=u32::MAX).map_while(|refusals| {
-            let numbers = [history.forgets, refusals].map(u32::to_be_bytes);
+            let numbers = [open.history().forgets, refusals].map(u32::to_be_bytes);
             let parts = [b"call", name.as_bytes(), numbers.as_flattened()];
             self.descent.as_ref()?.claimed_key(Some(rule), *claim_window_ms, &parts)
         });
-        Ok(keys.find(|key| !self.claims.is_used_up(*key)).map_or(CallKey::Record, CallKey::Claim))
+        // A refusal that this invocation is the first to see is not stored yet.
+        let is_unused =
+            |key: &Fingerprint| open.refused_key() != Some(*key) && !self.claims.is_used_up(*key);
+        Ok(keys.find(is_unused).map_or(CallKey::Record, CallKey::Claim))
     }
 
     /// Checks a call's request against the grants and the size limits. Returns its receiver, as
@@ -390,7 +393,7 @@ impl<C: CallClaims> Buffered<C> {
         let key = if call.is_safe {
             CallKey::Record
         } else {
-            self.choose_key(invocation.open.history(), &call, &host)?
+            self.choose_key(&invocation.open, &call, &host)?
         };
         let HttpCall { name, request, is_safe } = call;
         let (name, is_for_refresh) = invocation.open.stored_name(name);

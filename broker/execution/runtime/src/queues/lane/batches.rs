@@ -13,6 +13,7 @@ use crate::Error;
 use crate::lanes::driver::LaneDriver;
 use crate::lanes::source::{SourceReader, covers, decode};
 use crate::queues::QueuedRecord;
+use crate::requests::descent::of_record;
 
 /// The two batches that a lane keeps decoded, so that it does not read a batch again for each of
 /// its records.
@@ -105,6 +106,7 @@ impl DecodedBatch {
             return (record, None);
         }
         let lineage = Lineage::take_from(&mut record)
+            .map(|stored| of_record(stored, &record))
             .or_else(|| Lineage::of_root(self.partition, &self.envelope, offset, record.create_ts));
         (record, lineage)
     }
