@@ -397,7 +397,7 @@ impl DeploymentDescription {
         let hosts = self.settings.http().assumed_hosts();
         let (first, rule) = (hosts.first()?, RepeatRule::assumed());
         Some(format!(
-            "unsafe calls to {} are repeated as if the rule {rule} held; confirm or correct that, as with `logmill module deploy {} --http-repeat {first}={rule}`",
+            "unsafe calls to {} are repeated as if the rule {rule} held; confirm or correct that, as with `logmill module deploy {} MODULE --http-repeat {first}={rule}`",
             hosts.join(", "),
             self.name
         ))
