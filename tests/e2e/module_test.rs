@@ -311,7 +311,7 @@ async fn a_call_gets_the_responses_that_precede_its_record() {
         json!({"respond": "p*", "body": "paid"}),
         record("a", "k", "post https://example.com/pay"),
     ];
-    let deploy = "on = ['a'], out = ['replies'], allow_http = ['example.com']";
+    let deploy = "on = ['a'], out = ['replies'], allow_http = ['example.com'], http_repeat = { 'example.com' = 'never' }";
     let dir = with_steps("timed", &[deploy], &steps).await;
     let result = &results(dir.path(), "m0").await["3"];
     assert_eq!([0, 1].map(|index| &result["attempts"][index]["verdict"]), ["retry", "done"]);

@@ -101,7 +101,10 @@ impl DataDir {
             .iter()
             .filter(|path| path.ends_with(logmill_model::Restores::OBJECT))
         {
-            std::fs::remove_file(path).unwrap();
+            // The manifest of a cluster's backup has the size of each file.
+            let width = std::fs::read(path).unwrap().len();
+            let released = serde_json::to_string(&logmill_model::Restores::default()).unwrap();
+            std::fs::write(path, format!("{released:width$}")).unwrap();
         }
         restored
     }

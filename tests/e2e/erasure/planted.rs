@@ -117,8 +117,8 @@ impl Planted {
         }
         let flags = format!(
             "--on shop.in --table shop.rows --out shop.out --from earliest --max-attempts 1000 \
-             --event-time create-time --grace 0s --allow-private --allow-http {}",
-            self.api.address
+             --event-time create-time --grace 0s {}",
+            self.api.grants()
         );
         deploy_script(broker, "s", &flags).await;
     }

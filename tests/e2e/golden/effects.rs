@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use logmill_log::FORMAT_VERSION;
-use logmill_tests::Broker;
+use logmill_model::World;
 use logmill_tests::golden::effects::{FORMAT_31, RECEIVER, finish};
+use logmill_tests::{Broker, guest};
 
 use super::unpack_format;
 use crate::PROGRAM;
@@ -26,10 +27,9 @@ async fn assert_same_keys(archive: impl std::fmt::Display) -> Broker {
 async fn the_charges_of_golden_data_keep_their_keys_and_rules() {
     let broker = assert_same_keys(FORMAT_31).await;
     let status = broker.run("status").await.ok().stdout;
-    let confirmation =
-        format!("module deploy payer --http-repeat {RECEIVER}=header:idempotency-key,1d");
+    let confirmation = format!("--http-repeat {RECEIVER}=header:idempotency-key,1d");
     assert!(status.contains(&confirmation), "{status}");
-    broker.run(&confirmation).await.ok();
+    broker.deploy("payer", World::Consumer, &guest("payer").await, &confirmation).await;
     let status = broker.run("status").await.ok().stdout;
     assert!(!status.contains("--http-repeat"), "{status}");
 

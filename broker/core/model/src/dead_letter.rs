@@ -522,7 +522,7 @@ mod tests {
         }
         let read = DeadLetter::from_record(&encoded).unwrap();
         assert!(
-            read.history[0].starts_with("7 error"),
+            read.history[0].starts_with("9 error"),
             "the oldest is removed: {:?}",
             read.history
         );

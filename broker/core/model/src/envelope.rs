@@ -340,7 +340,7 @@ mod tests {
         assert_eq!(bytes, golden);
         assert_eq!(Envelope::decode(&golden), Ok(envelope));
         let mut unknown = golden;
-        unknown[60] = 8;
+        unknown[60] = 16;
         assert!(Envelope::decode(&unknown).is_err());
         let mut marker = golden;
         marker[63] = 4;

@@ -52,7 +52,7 @@ fn deployment() -> Value {
             "max_attempts": 5, "backoff": "fixed:1s", "on_failure": "dead-letter", "dlq": "triage.dlq", "out": [],
             "order": Order::default(), "max_parked": DeliverySpec::UNLIMITED,
             "idempotency": Idempotency::None, "idempotency_window_ms": Idempotency::WINDOW_MS,
-            "http": {"hosts": ["tax.example:8443"]}},
+            "http": {"hosts": ["tax.example:8443"], "assumed": []}},
         "limits": {"memory_bytes": 1 << 26, "deadline_ms": 1000, "max_state_bytes": 8_u64 << 30},
         "sources": ["in"],
         "lanes": [{"topic": "in", "partition": 0, "cursor": 1, "lag": 1204, "parked": 1, "in_flight": 0,
